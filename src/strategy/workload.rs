@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 use coracle_apimachinery::selector::Selector;
+use coracle_apimachinery::turns::ALLOW_OVERLAP;
 use serde_json::{Map, Value, json};
 
 use super::field::Field;
@@ -41,6 +42,7 @@ macro_rules! workload {
 /// Deployments.
 pub static DEPLOYMENT: Strategy = Strategy {
     counted_metadata: Some("annotations"),
+    stricter: stricter_deployment,
     prepare_update: |context, new, old| {
         // Even if the stored template has them: a new ReplicaSet would lose them, and so never match.
         gated::TEMPLATE.drop_unused(new, None);
@@ -101,6 +103,19 @@ pub const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation"
 /// The [stricter](crate::stricter) rules for `spec.template`.
 pub(crate) fn stricter_template(subresource: &str, new: &Value, _: Option<&Value>) -> ErrorList {
     if subresource.is_empty() { pod::stricter_spec(new, "spec.template.spec") } else { ErrorList::new() }
+}
+
+fn stricter_deployment(subresource: &str, new: &Value, old: Option<&Value>) -> ErrorList {
+    let mut errors = stricter_template(subresource, new, old);
+    let root = Field::new(new, "");
+    for path in ["metadata.annotations", "spec.template.metadata.annotations"] {
+        let annotations = root.get(path);
+        let value = annotations.key(ALLOW_OVERLAP);
+        if value.value.is_string() && !["true", "false"].contains(&value.text()) {
+            errors.push(value.not_supported(&["true", "false"]));
+        }
+    }
+    errors
 }
 
 /// The annotation of a DaemonSet counts changes of its template, whatever the client makes of it.

@@ -1,4 +1,6 @@
-//! PostgreSQL as the example runs it: rows outlive pods, servers and mistakes.
+//! PostgreSQL as the example runs it, and as a Deployment: rows outlive pods, updates, servers and mistakes.
+
+mod updates;
 
 use serde_json::json;
 

@@ -229,7 +229,7 @@ impl VolumeHost {
     }
 
     /// The lock of a pod, or of whatever else has this name.
-    pub(crate) fn lock(&self, uid: &str) -> Arc<tokio::sync::Mutex<()>> {
+    pub fn lock(&self, uid: &str) -> Arc<tokio::sync::Mutex<()>> {
         let mut locks = self.locks.lock();
         if let Some(lock) = locks.get(uid).and_then(Weak::upgrade) {
             return lock;

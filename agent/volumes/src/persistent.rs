@@ -45,14 +45,7 @@ pub struct Use<'a> {
 pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<(Record, Option<u32>), VolumeError> {
     let (reads, namespace) = (host.reads(pod), containers::namespace(pod));
     let claim = wanted.claim;
-    let path = PERSISTENT_VOLUME_CLAIMS.object(namespace, claim);
-    let object: PersistentVolumeClaim = match reads.get(&path).await {
-        Ok(object) => object,
-        Err(error) if error.is_not_found() => {
-            return Err(VolumeError::NotFound { kind: "persistentvolumeclaim", name: claim.to_owned() });
-        }
-        Err(error) => return Err(error.into()),
-    };
+    let object = read_claim(host, pod, claim).await?;
     if wanted.ephemeral && !is_owned_by(&object, pod) {
         let pod = containers::name(pod);
         let why = format!("PVC {namespace}/{claim} was not created for pod {namespace}/{pod} (pod is not owner)");
@@ -91,6 +84,24 @@ pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<(R
     }
     check_node(host, pod, &spec, &name).await?;
     Ok((record(host, pod, spec, &name, wanted, group).await?, group))
+}
+
+async fn read_claim(host: &VolumeHost, pod: &Pod, name: &str) -> Result<PersistentVolumeClaim, VolumeError> {
+    match host.reads(pod).get(&PERSISTENT_VOLUME_CLAIMS.object(containers::namespace(pod), name)).await {
+        Err(error) if error.is_not_found() => {
+            Err(VolumeError::NotFound { kind: "persistentvolumeclaim", name: name.to_owned() })
+        }
+        result => Ok(result?),
+    }
+}
+
+/// Whether a claim of the pod is meant for one writer.
+///
+/// # Errors
+/// When the claim cannot be read.
+pub async fn has_one_writer(host: &VolumeHost, pod: &Pod, claim: &str) -> Result<bool, VolumeError> {
+    let modes = read_claim(host, pod, claim).await?.spec.and_then(|spec| spec.access_modes).unwrap_or_default();
+    Ok(modes.iter().all(|mode| mode != "ReadWriteMany"))
 }
 
 /// A pod that names its node has passed no scheduler: the same path on another node is not its data.

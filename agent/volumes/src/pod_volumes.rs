@@ -113,6 +113,17 @@ impl PodVolumes {
 
     /// Sets up what is not ready. Answers the failures by volume; calling again tries those again.
     pub async fn set_up(&mut self, host: &VolumeHost, pod: &Pod, ips: &[IpAddr]) -> Vec<(String, VolumeError)> {
+        self.set_up_except(host, pod, ips, &[]).await
+    }
+
+    /// As [`PodVolumes::set_up`], but the `withheld` volumes are only checked against the API, and get no record.
+    pub async fn set_up_except(
+        &mut self,
+        host: &VolumeHost,
+        pod: &Pod,
+        ips: &[IpAddr],
+        withheld: &[&str],
+    ) -> Vec<(String, VolumeError)> {
         // A pod that has waited for something else must not start with expired credentials. `refresh` reports the failures.
         if !self.certificates.is_empty() || self.tokens.renew_at().is_some_and(|at| at <= SystemTime::now()) {
             let expiring = used(pod).filter(|volume| expires(volume) && self.mounted.contains_key(&volume.name));
@@ -121,8 +132,14 @@ impl PodVolumes {
                 self.failed_at = Some(SystemTime::now());
             }
         }
-        let missing = used(pod).filter(|volume| !self.mounted.contains_key(&volume.name)).collect();
-        self.set_up_each(host, pod, missing, ips).await
+        let missing = used(pod).filter(|volume| !self.mounted.contains_key(&volume.name));
+        let (withheld, missing): (Vec<_>, Vec<_>) = missing.partition(|volume| withheld.contains(&&*volume.name));
+        let mut failures = self.set_up_each(host, pod, missing, ips).await;
+        for volume in withheld {
+            let resolved = Box::pin(self.resolve(host, pod, volume, ips, &mut Fetched::default())).await;
+            failures.extend(resolved.err().map(|error| (volume.name.clone(), error)));
+        }
+        failures
     }
 
     /// Brings computed files up to date: an object, a label or the clock has changed. Failures keep the old files.
@@ -434,6 +451,7 @@ pub fn tear_down(pods_dir: &Path, memory_dir: &Path, uid: &str) -> Result<(), Vo
     let sub_paths = pod_dir.join("volume-subpaths");
     // They keep their volumes busy.
     if sub_paths.exists() {
+        mounts::separate_below(&sub_paths)?;
         mounts::detach_below(&sub_paths)?;
     }
     let mut result = Ok(());

@@ -89,6 +89,11 @@ pub fn save(pod_dir: &Path, name: &str, record: &Record) -> Result<(), VolumeErr
     write(&path, &bytes, 0o600).map_err(VolumeError::io("write", &path))
 }
 
+/// Whether the set-up of a volume has begun, and its tear-down has not ended.
+pub fn exists(pod_dir: &Path, name: &str) -> bool {
+    path(pod_dir, name).exists()
+}
+
 /// Notes that a volume has been made as its record says.
 ///
 /// # Errors

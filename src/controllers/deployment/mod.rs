@@ -1,12 +1,13 @@
 //! Deployments: carries out what [`self::rollout`] plans.
 
 mod rollout;
+pub(crate) mod turns;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{DEPLOYMENTS, PODS, REPLICA_SETS};
-use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Subscription};
+use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Subscription};
 use coracle_apimachinery::defaults::{BUILT_IN_LABEL, NAMESPACE};
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_owner, enqueue_self,
@@ -30,7 +31,7 @@ pub fn start(term: &Term) {
     let subscriptions = vec![
         enqueue_self(&queue, &deployments),
         enqueue_owner(&queue, &DEPLOYMENTS, &deployments, &sets),
-        enqueue_recreating(&queue, &sets, &pods),
+        enqueue_blocked(&queue, &sets, &pods),
     ];
     let reconcile = Arc::new(Deployments {
         events: term.recorder.events(&api, "deployment-controller"),
@@ -43,12 +44,15 @@ pub fn start(term: &Term) {
     term.start(Controller { name: "deployment", queue, concurrency: 8, needs, subscriptions, reconcile });
 }
 
-/// A Recreate rollout goes on when the last old pod is gone.
-fn enqueue_recreating(queue: &Arc<Queue>, sets: &Arc<Informer>, pods: &Arc<Informer>) -> Subscription {
+/// A Recreate rollout goes on when the last old pod is gone, and a rolling one when its new pod waits for its turn.
+fn enqueue_blocked(queue: &Arc<Queue>, sets: &Arc<Informer>, pods: &Arc<Informer>) -> Subscription {
     let (queue, sets) = (queue.clone(), sets.clone());
     pods.subscribe(move |delta| {
-        let Some(pod) = delta.latest().filter(|pod| delta.new.is_none() || pod.is_finished()) else { return };
+        let Some(pod) = delta.latest() else { return };
         let Some(owner) = pod.controller().filter(|owner| owner.kind == "ReplicaSet") else { return };
+        if delta.new.is_some() && !pod.is_finished() && !turns::is_waiting(pod) {
+            return;
+        }
         let Some(set) = sets.get(&Key::new(pod.key.namespace(), &owner.name)) else { return };
         if let Some(deployment) = set.controller().filter(|owner| owner.kind == "Deployment") {
             queue.add(Key::new(pod.key.namespace(), &deployment.name));
@@ -91,7 +95,11 @@ impl Deployments {
         }
         let claimed = claim_all(&self.api, &DEPLOYMENTS, &object, selector, &self.sets).await?;
         let sets: Vec<ReplicaSet> = claimed.iter().map(|set| set.decode()).collect::<Result<_, _>>()?;
+        let (mark, writers) = (turns::mark(&deployment), self.writers(&sets));
+        let waiting = writers.iter().filter(|pod| mark.is_some() && turns::is_waiting(pod));
+        let waiting: HashSet<String> = waiting.filter_map(|pod| Some(pod.controller()?.uid.clone())).collect();
         let observed = Observed {
+            waiting,
             deployment: &deployment,
             owner: controller_reference(&DEPLOYMENTS, &object),
             pods: self.running_pods(&claimed),
@@ -105,7 +113,23 @@ impl Deployments {
                 return Ok(Next::Done);
             }
         }
+        for pod in &writers {
+            if let Some(patch) = turns::correction(pod, mark)
+                && let Err(error) = self.api.patch(&PODS, &pod.key, "", PatchKind::Merge, &patch).await
+                && !error.is_not_found()
+            {
+                return Err(error.into());
+            }
+        }
         Ok(plan.after.map_or(Next::Done, Next::After))
+    }
+
+    /// The active pods that can write to a claim.
+    fn writers(&self, sets: &[ReplicaSet]) -> Vec<Arc<Object>> {
+        let writing = sets.iter().filter(|set| set.spec.template.as_ref().is_some_and(turns::writes_claim));
+        let uids: Vec<&str> = writing.filter_map(|set| set.metadata.uid.as_deref()).collect();
+        let pods = self.pods.read();
+        uids.into_iter().flat_map(|uid| pods.controlled_by(uid)).filter(|pod| pod.is_active()).cloned().collect()
     }
 
     fn running_pods(&self, sets: &[Arc<Object>]) -> HashMap<String, usize> {

@@ -4,10 +4,11 @@ mod ranking;
 
 use std::sync::Arc;
 
-use coracle_apimachinery::client::resource::{PODS, REPLICA_SETS, REPLICATION_CONTROLLERS};
+use coracle_apimachinery::client::resource::{DEPLOYMENTS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Resource};
 use coracle_apimachinery::conditions::Condition;
 use coracle_apimachinery::selector::{Labels, Selector};
+use coracle_apimachinery::turns::MARK;
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_owner, enqueue_self,
 };
@@ -19,6 +20,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::Deserialize;
 
 use self::ranking::{first_to_go, rank};
+use super::deployment::turns;
 use super::failover::Replicas;
 use super::workload::owner::claim_all;
 use super::workload::template::{PodName, controller_reference, pod};
@@ -39,8 +41,10 @@ fn start_for(term: &Term, resource: &'static Resource, name: &'static str) {
     let api = term.api(name);
     let events = term.recorder.events(&api, name);
     let subscriptions = vec![enqueue_self(&queue, &sets), enqueue_owner(&queue, resource, &sets, &pods)];
-    let reconcile = Arc::new(ReplicaSets { resource, api, events, sets: sets.clone(), pods: pods.clone() });
-    term.start(Controller { name, queue, concurrency: 8, needs: vec![sets, pods], subscriptions, reconcile });
+    let deployments = term.informers.of(&DEPLOYMENTS);
+    let needs = vec![sets.clone(), pods.clone(), deployments.clone()];
+    let reconcile = Arc::new(ReplicaSets { resource, api, events, sets, pods, deployments });
+    term.start(Controller { name, queue, concurrency: 8, needs, subscriptions, reconcile });
 }
 
 struct ReplicaSets {
@@ -49,6 +53,7 @@ struct ReplicaSets {
     events: Events,
     sets: Arc<Informer>,
     pods: Arc<Informer>,
+    deployments: Arc<Informer>,
 }
 
 /// What both kinds have in common.
@@ -213,7 +218,14 @@ impl ReplicaSets {
         let Some(template) = &set.spec.template else { return Ok(()) };
         let owner = controller_reference(self.resource, object);
         let namespace = object.key.namespace();
-        let body = pod(template, PodName::Prefix(object.key.name()), namespace, &owner)?;
+        let mut body = pod(template, PodName::Prefix(object.key.name()), namespace, &owner)?;
+        if turns::writes_claim(template)
+            && let Some(parent) = object.controller().filter(|parent| parent.kind == "Deployment")
+            && let Some(deployment) = self.deployments.get(&Key::new(namespace, &parent.name))
+            && let Some(mark) = turns::mark(&deployment.decode()?)
+        {
+            body["metadata"]["annotations"][MARK] = mark.into();
+        }
         let mut pass = pace::Pass::of(object);
         while let Some(size) = pass.next_batch(count) {
             let created = join_all((0..size).map(|_| self.api.create(&PODS, namespace, &body))).await;

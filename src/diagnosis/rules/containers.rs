@@ -1,11 +1,12 @@
 //! Containers that cannot be created, or keep ending.
 
 use coracle_apimachinery::quantity::Quantity;
+use coracle_apimachinery::turns;
 use coracle_common::findings::Code;
 
 use super::pods::{Subject, first_problem};
 use super::probes::FailingProbe;
-use super::{detail, duration, images};
+use super::{STUCK, detail, duration, images};
 use crate::faults::Fault;
 use crate::model::condition;
 use crate::model::other::Event;
@@ -47,6 +48,19 @@ fn not_created<'a>(subject: &Subject<'_, 'a>, container: &Container, waiting: &W
     let what = format!("does not start: container {name}: {reason}{}", subject.message(message));
     match &**reason {
         "" | "ContainerCreating" | "PodInitializing" | "CrashLoopBackOff" => None,
+        turns::WAITING => {
+            let is_paused = subject.cluster.workloads.get(&subject.owner).is_some_and(|it| it.spec.paused);
+            (subject.cluster.age(&subject.pod.metadata) > STUCK).then(|| match is_paused {
+                true => {
+                    let fault =
+                        subject.fault(Code::RolloutPaused, "is paused, so its new pod waits for the old one", "");
+                    fault.command(subject.owner.command("rollout resume", "")).advice_if(true)
+                }
+                false => {
+                    subject.fault(Code::PodNotStarting, what, "find out why that pod has not stopped, or delete it")
+                }
+            })
+        }
         reason if reason.contains("Image") || reason == "RegistryUnavailable" => {
             Some(images::unavailable(subject, container, waiting))
         }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use coracle_apimachinery::turns::WAITING;
 use coracle_common::findings::Code;
 
 use super::probes::FailingProbe;
@@ -198,7 +199,9 @@ impl<'a> Subject<'_, 'a> {
         } else {
             waited > SETTLED
         };
-        if !is_due {
+        let awaits_turn =
+            |status: &ContainerStatus| status.state.waiting.as_ref().is_some_and(|it| &*it.reason == WAITING);
+        if !is_due || pod.status.container_statuses.iter().any(awaits_turn) {
             return None;
         }
         if let Some((container, status)) =

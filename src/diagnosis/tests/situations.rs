@@ -63,6 +63,20 @@ fn a_probe_is_the_cause_of_the_restarts_that_it_orders() {
 }
 
 #[test]
+fn waiting_for_the_previous_pod_is_a_problem_only_if_it_lasts() {
+    fn waiting(world: &mut World, age: i64) -> &mut World {
+        let state = json!({"waiting": {"reason": "WaitingForPreviousPod", "message": "the pod web-1 must stop first"}});
+        world.set(Pod, "web-0", json!({"metadata": {"creationTimestamp": ago(age)}}));
+        world.container("web-0", "Pending", json!({"state": state}))
+    }
+    check(&[], "", |it| waiting(it, 40));
+    check(&["pod-not-starting Deployment/web"], "web-1 must stop", |it| waiting(it, 400));
+    check(&["advice rollout-paused Deployment/web"], "rollout resume", |it| {
+        waiting(it, 400).set(Deployment, "web", json!({"spec": {"paused": true}}))
+    });
+}
+
+#[test]
 fn a_missing_secret_is_a_problem_only_for_a_pod_that_waits_for_it() {
     let volume = |optional| json!({"spec": {"volumes": [{"name": "v", "secret": {"secretName": "keys", "optional": optional}}]}});
     let creating = json!({"state": {"waiting": {"reason": "ContainerCreating"}}});

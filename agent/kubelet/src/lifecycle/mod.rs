@@ -16,6 +16,7 @@
 //! | `start` | starts one container |
 //! | [`steps`] | executes the steps of a [`plan`] in order |
 //! | [`stop`] | stops containers with their hooks and grace periods |
+//! | [`turn`] | holds a pod while another pod of its Deployment has their claim |
 
 pub mod backoff;
 pub mod hooks;
@@ -30,3 +31,4 @@ pub mod restart_all;
 mod start;
 pub mod steps;
 pub mod stop;
+pub mod turn;

@@ -19,7 +19,7 @@ use crate::pod_span;
 use crate::setup::cgroups;
 use crate::setup::config::{self, ContainerInput};
 use crate::setup::env::{self, EnvError, Environment};
-use crate::setup::{files, nested_mounts, pod_logs, propagation, service_env};
+use crate::setup::{files, image_volumes, nested_mounts, pod_logs, propagation, service_env};
 
 const TOO_LARGE_RETRY_DELAY: Duration = Duration::from_secs(60);
 const DEVICES_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -30,7 +30,7 @@ impl Run {
         let container = found.container.as_ref();
         let sandbox = self.current_sandbox().await?;
         // An agent that has just started knows the sandbox but not its volumes.
-        self.set_up_volumes(tools).await.map_err(|_| StartError::Node)?;
+        self.set_up_volumes(&[], tools).await.map_err(|_| StartError::Node)?;
         let image = tokio::select! {
             image = self.image(container, tools) => image?,
             () = self.cancel.cancelled() => return Err(StartError::Cancelled),
@@ -62,6 +62,26 @@ impl Run {
         Ok(())
     }
 
+    /// Pulls the image of a container, and finds those faults of its start that show without a sandbox.
+    pub(super) async fn rehearse(&self, container: &Container, tools: &mut Tools) -> Result<(), StartError> {
+        let image = self.image(container, tools).await?;
+        let verified = config::verify_non_root(&self.pod, container, &image.image);
+        tools.wait.keep_image(container, image);
+        verified.map_err(|message| self.failure(container, "CreateContainerConfigError", message))?;
+        // An init container has yet to write the files of such variables.
+        if env_file::selectors(container).is_empty() {
+            self.environment(container, &[], &tools.volumes).await?;
+        }
+        Ok(())
+    }
+
+    /// Reports in an event why a container cannot be created.
+    fn failure(&self, container: &Container, reason: &str, message: String) -> StartError {
+        let event = format!("Error: {message}");
+        self.context.recorder.container(&self.pod, &container.name, EventType::Warning, "Failed", event);
+        Failure::new(reason, message).into()
+    }
+
     async fn current_sandbox(&self) -> Result<(String, Vec<IpAddr>), StartError> {
         let filter = coracle_runtime::PodSandboxFilter {
             pod_uid: Some(containers::uid(&self.pod).to_owned()),
@@ -84,6 +104,11 @@ impl Run {
     }
 
     async fn image(&self, container: &Container, tools: &mut Tools) -> Result<PodImage, StartError> {
+        if let Some(pulled) = tools.wait.take_image(container)
+            && matches!(self.context.images.status(&pulled.image.id).await, Ok(Some(_)))
+        {
+            return Ok(pulled);
+        }
         // A migration must neither depend on a registry nor change the image.
         let is_inherited = container.image_pull_policy.as_deref() == Some("Always")
             && self.observed.has_inherited(&container.name, container.image.as_deref().unwrap_or_default());
@@ -129,11 +154,7 @@ impl Run {
         volumes: &PodVolumes,
     ) -> Result<Environment, StartError> {
         let pod = &self.pod;
-        let config_error = |message: String| {
-            let event = format!("Error: {message}");
-            self.context.recorder.container(pod, &container.name, EventType::Warning, "Failed", event);
-            StartError::from(Failure::new("CreateContainerConfigError", message))
-        };
+        let config_error = |message: String| self.failure(container, "CreateContainerConfigError", message);
         let links = containers::spec(pod).enable_service_links.unwrap_or(true);
         let (shared, own) = (self.context.volumes.shared_reads(), self.context.volumes.reads(pod));
         let services = service_env::fetch(&shared, containers::namespace(pod), links);
@@ -173,11 +194,7 @@ impl Run {
         tools: &mut Tools,
     ) -> Result<String, StartError> {
         let pod = &self.pod;
-        let failed = |reason: &str, message: String| {
-            let event = format!("Error: {message}");
-            self.context.recorder.container(pod, &container.name, EventType::Warning, "Failed", event);
-            StartError::from(Failure::new(reason, message))
-        };
+        let failed = |reason: &str, message: String| self.failure(container, reason, message);
         let runtime = &self.context.runtime;
         for name in container.volume_mounts.iter().flatten().map(|mount| &mount.name) {
             let required = tools.volumes.mounted().get(name).into_iter().flat_map(|volume| &volume.required_options);
@@ -237,6 +254,16 @@ impl Run {
             let missing = || failed("CreateContainerConfigError", format!("unable to find target container {target}"));
             setup.config.linux.security_context.pid_target = Some(running.ok_or_else(missing)?.id.clone());
         }
+        let mut image_folders = Vec::new();
+        if self.context.config.runtime.endpoint.is_some() && setup.config.mounts.iter().any(|mount| mount.is_persistent)
+        {
+            // Only a lookup by ID has the `VOLUME`s of every image of an external runtime.
+            let found = self.context.images.status(&image.image.id).await;
+            let found = found.map_err(|error| failed("CreateContainerError", error.to_string()))?;
+            image_folders = image_volumes::mount(&mut setup, &found.unwrap_or_default().config.volumes, &pod_dir)
+                .map_err(|error| failed("CreateContainerError", error.to_string()))?;
+        }
+        let user = setup.config.linux.security_context.run_as_user.or(image.image.config.uid());
         let message_file = setup.termination_message.clone();
         let sub_paths = setup.sub_paths.clone();
         let name = container.name.clone();
@@ -261,6 +288,7 @@ impl Run {
                     ));
                 }
             }
+            image_folders.iter().for_each(|folder| image_volumes::give_to(user, folder));
             Ok(warnings)
         });
         let warnings = prepared

@@ -16,11 +16,12 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::image_pull::{self, FailedPulls};
-use super::observed::{Observed, WaitReason};
+use super::observed::{Observed, WaitReason, WaitReasons};
 use super::plan::Step;
 use super::resize;
 use super::start::StartError;
 use super::stop::{self, StopRequest};
+use super::turn::{Turn, Wait};
 use crate::admission::runtime_class;
 use crate::context::Context;
 use crate::metrics::measured;
@@ -38,6 +39,7 @@ pub struct Tools {
     programs: OrdMap<String, usize>,
     /// Their part of the namespace's memory share.
     pub(super) holding: coracle_volumes::memory_share::Holding,
+    pub(super) wait: Wait,
 }
 
 impl Tools {
@@ -63,6 +65,8 @@ pub enum Progress {
     Started(String),
     /// A container could not be started and is to be tried again after the delay.
     Failed(String, WaitReason, Duration),
+    /// Why each container of a pod that lacks its [turn](super::turn) cannot start. It replaces all earlier reasons.
+    Held(WaitReasons),
     /// The sandbox waits for a plug-in of the node, which may arrive at any time.
     AwaitsPlugin,
     /// Why new limits could not be applied.
@@ -199,7 +203,11 @@ impl Run {
             NodeFailure
         };
         let handler = runtime_class::handler(&self.context.volumes.reads(pod), pod).await.map_err(failed)?;
-        self.set_up_volumes(tools).await?;
+        let Turn::Granted(turn) = self.await_turn(tools).await? else { return Ok(()) };
+        // The worker leaves this to the step if the pod may wait.
+        let _unpaused = self.context.volumes.pauses.operate(pod);
+        self.set_up_volumes(&[], tools).await?;
+        drop(turn);
         self.prepare_claims().await?;
         Box::pin(self.reserve_devices()).await?;
         let names = files::hostname(&self.context, pod).map_err(failed)?;
@@ -246,10 +254,10 @@ impl Run {
     }
 
     /// Volumes come before the sandbox, as upstream.
-    pub(super) async fn set_up_volumes(&self, tools: &mut Tools) -> Result<(), NodeFailure> {
+    pub(super) async fn set_up_volumes(&self, withheld: &[&str], tools: &mut Tools) -> Result<(), NodeFailure> {
         self.find_images_of_volumes(tools).await?;
         let ips = self.observed.ips().to_vec();
-        let set_up = tools.volumes.set_up(&self.context.volumes, &self.pod, &ips);
+        let set_up = tools.volumes.set_up_except(&self.context.volumes, &self.pod, &ips, withheld);
         let failures = tokio::select! {
             failures = set_up => failures,
             () = self.cancel.cancelled() => return Err(NodeFailure),
@@ -263,7 +271,7 @@ impl Run {
         if failures.is_empty() { Ok(()) } else { Err(NodeFailure) }
     }
 
-    fn report_failed_mount(&self, volume: &str, cause: &dyn std::fmt::Display) {
+    pub(super) fn report_failed_mount(&self, volume: &str, cause: &dyn std::fmt::Display) {
         let message = format!("MountVolume.SetUp failed for volume {volume:?} : {cause}");
         self.context.recorder.pod(&self.pod, EventType::Warning, "FailedMount", message);
     }

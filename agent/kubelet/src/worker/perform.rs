@@ -20,6 +20,7 @@ use super::{ActionEnd, Worker, replaced, set_aside};
 use crate::lifecycle::plan::Step;
 use crate::lifecycle::steps::{Ended, Run, Tools};
 use crate::lifecycle::stop::{self, StopRequest};
+use crate::lifecycle::turn;
 use crate::manager::mirror;
 use crate::metrics;
 use crate::pod_span;
@@ -126,7 +127,8 @@ impl Worker {
             cancel: cancel.clone(),
         };
         let mut tools = self.lend_tools();
-        let unpaused = self.context.volumes.pauses.operate(state.pod());
+        // A pod that waits for its turn must not prevent the backups of the one that runs.
+        let unpaused = (!turn::may_wait(state.pod(), &steps)).then(|| self.context.volumes.pauses.operate(state.pod()));
         let work = async move {
             let _unpaused = unpaused;
             let operation = if run.observed.sandboxes.is_empty() { "create" } else { "sync" };

@@ -298,6 +298,11 @@ impl PodState {
                 self.not_before.insert(name.clone(), facts.instant + delay);
                 self.failures.insert(name, reason);
             }
+            Event::Progress(Progress::Held(reasons)) => {
+                self.failures = reasons;
+                // The rollout waits for this status.
+                self.merge_until = None;
+            }
             Event::Progress(Progress::AwaitsPlugin) => self.awaits_plugin = true,
             Event::Progress(Progress::ResizeFailed(why)) => self.resizing.fail(why),
             Event::Ended(outcome) => self.end(outcome, facts),

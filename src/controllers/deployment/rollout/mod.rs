@@ -12,7 +12,7 @@ mod replica_set;
 mod status;
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use coracle_apimachinery::ordering::Order;
@@ -83,13 +83,15 @@ pub struct Observed<'a> {
     pub sets: Vec<ReplicaSet>,
     /// Number of pods that have not ended, by uid of their ReplicaSet.
     pub pods: HashMap<String, usize>,
+    /// The uids of the ReplicaSets with a pod that lacks only its [turn](super::turns).
+    pub waiting: HashSet<String>,
     /// Now.
     pub now: Timestamp,
 }
 
 /// Plans one pass over a Deployment.
 pub fn plan(observed: Observed<'_>) -> Result<Plan, serde_json::Error> {
-    let Observed { deployment, owner, mut sets, pods, now } = observed;
+    let Observed { deployment, owner, mut sets, pods, waiting, now } = observed;
     let spec = &deployment.spec;
     sets.order_by(|a, b| age(a).cmp(&age(b)));
     let template = canonical(&spec.template)?;
@@ -108,6 +110,10 @@ pub fn plan(observed: Observed<'_>) -> Result<Plan, serde_json::Error> {
         now,
         status: deployment.status.clone().unwrap_or_default(),
         revision: None,
+        awaits_turn: current
+            .as_ref()
+            .and_then(|set| set.metadata.uid.as_ref())
+            .is_some_and(|uid| waiting.contains(uid)),
         current,
         old: sets,
         plan: Plan::default(),
@@ -125,6 +131,8 @@ struct Rollout<'a> {
     status: DeploymentStatus,
     /// The revision annotation, if it has to change.
     revision: Option<String>,
+    /// The new pod cannot become available before the old ones have stopped.
+    awaits_turn: bool,
     /// The ReplicaSet of the current template.
     current: Option<ReplicaSet>,
     /// All others, oldest first.
@@ -282,7 +290,7 @@ impl Rollout<'_> {
         if replicas(current) != self.wanted() && self.resize_current(target) {
             return;
         }
-        if self.shrink_old() {
+        if (self.awaits_turn && self.stop_old()) || self.shrink_old() {
             return;
         }
         if complete(self.deployment, &self.status) {
@@ -323,15 +331,20 @@ impl Rollout<'_> {
         shrunk
     }
 
-    fn recreate(&mut self, pods: &HashMap<String, usize>) {
-        if self.current.is_some() {
-            self.sync_current();
-        }
+    /// Scales all old ReplicaSets to zero, and returns whether one has shrunk.
+    fn stop_old(&mut self) -> bool {
         let mut shrunk = false;
         for index in 0..self.old.len() {
             shrunk |= self.resize_old(index, 0);
         }
-        if shrunk || self.old_pods_run(pods) {
+        shrunk
+    }
+
+    fn recreate(&mut self, pods: &HashMap<String, usize>) {
+        if self.current.is_some() {
+            self.sync_current();
+        }
+        if self.stop_old() || self.old_pods_run(pods) {
             return;
         }
         if self.current.is_none() {
@@ -372,9 +385,7 @@ impl Rollout<'_> {
             replicas(set) == self.wanted() && desired == Some(self.wanted()) && available(set) == self.wanted()
         });
         if saturated {
-            for index in 0..self.old.len() {
-                self.resize_old(index, 0);
-            }
+            self.stop_old();
         } else if self.is_rolling() {
             self.scale_proportionally();
         }

@@ -34,7 +34,7 @@ fn planned(deployment: &Deployment, sets: Vec<ReplicaSet>) -> Plan {
 
 fn planned_with(deployment: &Deployment, sets: Vec<ReplicaSet>, pods: HashMap<String, usize>) -> Plan {
     let owner = OwnerReference { uid: "d".to_owned(), ..OwnerReference::default() };
-    plan(Observed { deployment, owner, sets, pods, now: NOW.parse().unwrap() }).unwrap()
+    plan(Observed { deployment, owner, sets, pods, waiting: HashSet::new(), now: NOW.parse().unwrap() }).unwrap()
 }
 
 /// (name, size) of every set that the plan creates or resizes.
@@ -114,6 +114,20 @@ fn unhealthy_old_pods_go_first() {
     let wanted = deployment(10, "b", json!({}));
     let plan = planned(&wanted, vec![set("old", "a", 1, 8, 3, 10), set("new", "b", 2, 5, 5, 10)]);
     assert_eq!(sizes(&plan), [("old".to_owned(), 3)]);
+}
+
+#[test]
+fn old_pods_stop_when_the_new_one_lacks_only_its_turn() {
+    let scaled = |paused: bool, waiting: &str| {
+        let deployment = &deployment(1, "b", json!({"spec": {"paused": paused}}));
+        let sets = vec![set("old", "a", 1, 1, 1, 1), set("new", "b", 2, 1, 0, 1)];
+        let (owner, waiting) = (OwnerReference::default(), HashSet::from([waiting.to_owned()]));
+        let observed = Observed { deployment, owner, sets, pods: HashMap::new(), waiting, now: NOW.parse().unwrap() };
+        sizes(&plan(observed).unwrap())
+    };
+    assert_eq!(scaled(false, "new"), [("old".to_owned(), 0)]);
+    assert_eq!(scaled(false, "old"), []);
+    assert_eq!(scaled(true, "new"), []);
 }
 
 #[test]
