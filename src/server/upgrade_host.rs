@@ -56,10 +56,13 @@ impl Host for UpgradeHost {
     }
 }
 
-/// The machines of the cluster, as this server reaches them.
+/// The machines of the cluster, as this server reaches them. Its own trials learn of the agents from them.
 pub(crate) fn machines(cluster: &Cluster, settings: &Settings, links: NodeLinks, own: Upgrader) -> Machines {
     let host = Arc::new(UpgradeHost { cluster: cluster.clone(), snapshot_dir: settings.snapshots.dir.clone() });
-    Machines { name: cluster.name.clone(), node: cluster.node.clone(), host, links, own }
+    let machines = Machines { name: cluster.name.clone(), node: cluster.node.clone(), host, links, own };
+    let listed = machines.clone();
+    machines.own.set_agents(Box::new(move || listed.agents()));
+    machines
 }
 
 /// The task of upgrades, which begins when the API is ready.

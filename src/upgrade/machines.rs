@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::failover::LEASE_NAMESPACE;
 use coracle_apimachinery::release::UPGRADE_PATH;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::nodes::links::NodeLinks;
@@ -13,6 +14,7 @@ use coracle_auth::PeerCertificate;
 use coracle_common::link::NodeLink;
 use coracle_http::server::respond;
 use coracle_node::upgrade::Upgrader;
+use coracle_node::upgrade::agents::Agent;
 use coracle_node::upgrade::protocol::{CHUNK, MAX_REQUEST, Request, State};
 use coracle_node::upgrade::release::{self, Signed};
 use coracle_raft::MemberState;
@@ -179,6 +181,23 @@ impl Machines {
             }
         }));
         Ok(all)
+    }
+
+    /// The agents, as the trial of this server needs them.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub fn agents(&self) -> anyhow::Result<Vec<Agent>> {
+        let objects = Objects::new(self.node.store().clone());
+        let is_alone = self.node.members().len() == 1;
+        let agent = |Machine { name, is_ready_in_api, .. }| {
+            let lease =
+                if is_alone { None } else { objects.row("coordination.k8s.io", "leases", LEASE_NAMESPACE, &name)? };
+            let (is_connected, lease_revision) = (self.links.get(&name).is_some(), lease.map(|row| row.mod_revision));
+            Ok(Agent { name, is_connected, is_ready: is_ready_in_api, lease_revision })
+        };
+        let all = self.all().map_err(|status| anyhow::anyhow!("{}", status.message()))?;
+        all.into_iter().filter(|machine| machine.member.is_none()).map(agent).collect()
     }
 
     /// Sends each machine its request.

@@ -10,9 +10,11 @@
 //! | `installation` | the installed binary, and who owns it |
 //! | `record` | what survives a restart |
 //! | [`trial`] | runs the new binary in place of the old one, and installs it when it is healthy |
+//! | [`agents`] | the agents that must connect again in the trial of a server |
 //! | `contact` | whether the link was up during a trial |
 //! | [`guard`] | the process that ends a trial whose binary cannot |
 
+pub mod agents;
 pub mod binaries;
 mod contact;
 pub mod guard;
@@ -36,6 +38,7 @@ use coracle_kubelet::server::upgrade::UpgradeEndpoint;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use self::agents::AgentList;
 use self::binaries::Binaries;
 use self::contact::Contact;
 use self::installation::Installation;
@@ -67,6 +70,8 @@ struct Inner {
     retained: Mutex<Option<Vec<String>>>,
     readiness: OnceLock<ReadinessCheck>,
     inbound: OnceLock<InboundCheck>,
+    /// The agents, and since when they can connect.
+    agents: OnceLock<(AgentList, std::time::Instant)>,
     is_server: bool,
     is_busy: AtomicBool,
     contact: Mutex<Contact>,
@@ -115,10 +120,11 @@ impl Upgrader {
         });
         let finding =
             |error| Finding::new(format!("{error:#}"), "correct the cause and restart; until then upgrades fail");
-        let trial = recovered
+        let record = recovered
             .map_err(|error| findings.set(Code::UpgradeRecoveryFailed, Some(finding(error))))
-            .unwrap_or_default()
-            .trial;
+            .unwrap_or_default();
+        let needs_review = is_server && record.needs_review();
+        let Record { trial, missing, .. } = record;
         let installation =
             trial.as_ref().map_or_else(|| Installation::new(path, data_dir), |it| it.installation.clone());
         let upgrader = Upgrader(Arc::new(Inner {
@@ -131,8 +137,9 @@ impl Upgrader {
             retained: Mutex::new((!is_server).then(Vec::new)),
             readiness: OnceLock::new(),
             inbound: OnceLock::new(),
+            agents: OnceLock::new(),
             is_server,
-            is_busy: AtomicBool::new(trial.is_some()),
+            is_busy: AtomicBool::new(trial.is_some() || needs_review),
             contact: Mutex::default(),
             is_stopping: AtomicBool::new(false),
             unsaved_failure: Mutex::default(),
@@ -140,6 +147,7 @@ impl Upgrader {
         }));
         match trial {
             Some(trial) => drop(coracle_tasks::spawn(upgrader.clone().judge(trial))),
+            None if needs_review => drop(coracle_tasks::spawn(upgrader.clone().review_failure(missing))),
             None => {
                 upgrader.0.installation.discard();
                 upgrader.prune(None);

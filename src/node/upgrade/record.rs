@@ -1,5 +1,6 @@
 //! What a machine remembers of upgrades. The old binary, the new one and the guard all change it, under a lock.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
@@ -23,6 +24,12 @@ pub struct Record {
     pub previous: Option<Previous>,
     /// The last trial, if that failed.
     pub failure: Option<Failure>,
+    /// The agents that the failed trial has missed although others have connected, until the old binary has reviewed that.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub missing: BTreeSet<String>,
+    /// The attempt whose failure such a review has withdrawn. Its next failure stands.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repeated: Option<String>,
 }
 
 /// A binary that runs but is not installed.
@@ -44,6 +51,9 @@ pub struct Trial {
     /// Another server could dial this one before the trial.
     #[serde(default)]
     pub was_dialled: bool,
+    /// The agents that were connected to this server before the trial; none if the old binary does not record them.
+    #[serde(default)]
+    pub agents: Option<BTreeSet<String>>,
     /// Why it has failed, once that is decided.
     pub verdict: Option<String>,
 }
@@ -71,6 +81,12 @@ impl Record {
         coracle_common::files::write_durably(&path, &serde_json::to_vec_pretty(&record)?, 0o600)
             .map(|()| coracle_apimachinery::mirror::update(&path))
             .with_context(|| format!("write {}", path.display()))
+    }
+
+    /// Whether the last trial may have failed only because agents were switched off, and can still be repeated.
+    pub fn needs_review(&self) -> bool {
+        let is_first = |failure: &Failure| self.repeated.as_ref() != Some(&failure.attempt);
+        !self.missing.is_empty() && self.failure.as_ref().is_some_and(is_first)
     }
 
     /// Decides against the trial. The first reason stays.

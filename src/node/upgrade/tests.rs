@@ -48,6 +48,7 @@ impl Machine {
             pid: 1,
             is_supervised: true,
             was_dialled: false,
+            agents: None,
             verdict: None,
         };
         Record { trial: Some(trial), ..Record::default() }
@@ -119,4 +120,16 @@ async fn a_stop_is_no_failure_unless_there_was_a_verdict() {
     rejected.reject("exited");
     rejected.abandon();
     assert_eq!(rejected.failure.unwrap().reason, "version 9.0.0 hung");
+}
+
+#[tokio::test]
+async fn only_the_first_failure_of_an_attempt_is_reviewed() {
+    let mut record = Machine::new(None).trial("9.0.0");
+    record.reject("missed an agent");
+    record.abandon();
+    assert!(!record.needs_review());
+    record.missing.insert("a1".to_owned());
+    assert!(record.needs_review());
+    record.repeated = Some(attempt().id);
+    assert!(!record.needs_review());
 }

@@ -6,6 +6,7 @@
 //! | recorded | old | new, and the guard | the old binary starts and reports the failure |
 //! | renamed | new | new | the new binary starts and completes the record |
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -14,6 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use coracle_apimachinery::release::{CLUSTER_VERSIONS, stamp};
 
+use super::agents::{self, Awaited};
 use super::protocol::{Attempt, CUT_OFF, Failure, Previous};
 use super::record::{Record, Trial};
 use super::release::Binary;
@@ -88,14 +90,16 @@ impl Upgrader {
         check_version(&installation.candidate, &version)
             .await
             .with_context(|| format!("version {version} does not run"))?;
+        // This may wait, so it precedes the last check of the settings.
+        let agents = if replaces.is_some() { self.connected_agents().await? } else { BTreeSet::new() };
         // The settings may have changed since the command checked them. Only an upgrade needs the way back.
         if replaces.is_some() {
             restart::check().await?;
         }
         restart::check_with(&installation.candidate).await.with_context(|| format!("with version {version}"))?;
         let (pid, is_supervised) = (std::process::id(), guard::is_supervised());
-        let was_dialled = self.is_dialled();
-        Ok(Trial { version, attempt, installation, replaces, pid, is_supervised, was_dialled, verdict: None })
+        let (was_dialled, agents) = (self.is_dialled(), Some(agents));
+        Ok(Trial { version, attempt, installation, replaces, pid, is_supervised, was_dialled, agents, verdict: None })
     }
 
     /// Replaces this process with the binary of the trial, or with itself if that fails.
@@ -103,6 +107,7 @@ impl Upgrader {
         tracing::info!(version = trial.version, "starting another binary on trial");
         let recorded = Record::update(&self.0.data_dir, |record| {
             (record.trial, record.failure) = (Some(trial.clone()), None);
+            record.missing.clear();
             Ok(())
         });
         let started = recorded.and_then(|()| guard::spawn(&self.0.data_dir));
@@ -127,14 +132,20 @@ impl Upgrader {
 
     /// In the binary on trial: installs it once it is healthy, or requests the way back.
     pub(super) async fn judge(self, trial: Trial) {
+        let mut awaited = match (&trial.replaces, &trial.agents) {
+            (Some(_), None) => Awaited::Unlisted,
+            (_, agents) => Awaited::Each(agents.clone().unwrap_or_default()),
+        };
+        let passed = self.wait_until_healthy(&trial, &mut awaited).await;
+        let missing = self.possibly_offline(&trial, awaited).await;
         // The target of a rollback has worked here before, and what keeps it from being healthy may be the reason for the rollback.
-        let passed = self.wait_until_healthy(trial.attempt.timeout, trial.was_dialled).await;
         let passed = if trial.replaces.is_none() { Ok(()) } else { passed };
         let conclude = move |upgrader: &Upgrader| {
             let installed = passed.and_then(|()| Record::update(&upgrader.0.data_dir, install));
             if let Err(error) = &installed {
                 Record::update(&upgrader.0.data_dir, |record| {
                     record.reject(&format!("{error:#}"));
+                    record.missing = missing;
                     Ok(())
                 })?;
             } else {
@@ -154,25 +165,45 @@ impl Upgrader {
         }
     }
 
-    async fn wait_until_healthy(&self, timeout: u64, was_dialled: bool) -> anyhow::Result<()> {
+    async fn wait_until_healthy(&self, trial: &Trial, awaited: &mut Awaited) -> anyhow::Result<()> {
         let (begin, mut healthy_since) = (Instant::now(), Instant::now());
+        let timeout = trial.attempt.timeout;
         while healthy_since.elapsed() < SETTLE_TIME {
-            // A binary that the leader cannot reach could never be rolled back.
-            let is_unreached = !self.0.contact.lock().was_made();
-            // Callbacks hide that a server accepts no connection, until a second one has the same binary and the majority is lost.
-            let is_closed = was_dialled && !self.is_dialled();
-            let state = self.health();
-            let unreached = is_unreached.then_some(CUT_OFF).or(is_closed.then_some(NOT_DIALLED));
-            if let Some(why) = state.why_unhealthy().or(unreached) {
+            // The store of a server that is not ready may lag.
+            if !awaited.is_met() && self.health().unready.is_none() {
+                awaited.observe(&self.agents().await.context("failed to read the Nodes")?.0);
+            }
+            if let Some(why) = self.own_fault(trial).or_else(|| awaited.obstacle()) {
                 let linked = self.0.contact.lock().duration(Instant::now());
                 let is_cut_off = !self.0.is_server && linked < LINK_TIME.min(Duration::from_secs(timeout / 2));
-                let why = if is_cut_off { CUT_OFF } else { why };
+                let why = if is_cut_off { CUT_OFF } else { &why };
                 ensure!(begin.elapsed().as_secs() < timeout, "did not become healthy within {timeout} s: {why}");
                 healthy_since = Instant::now();
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(if awaited.is_met() { POLL_INTERVAL } else { agents::POLL_INTERVAL }).await;
         }
         Ok(())
+    }
+
+    /// Why this machine is not healthy, whatever its agents do.
+    fn own_fault(&self, trial: &Trial) -> Option<String> {
+        // A binary that the leader cannot reach could never be rolled back.
+        let is_unreached = !self.0.contact.lock().was_made();
+        // Callbacks hide that a server accepts no connection, until a second one has the same binary and the majority is lost.
+        let is_closed = trial.was_dialled && !self.is_dialled();
+        let unreached = is_unreached.then_some(CUT_OFF).or(is_closed.then_some(NOT_DIALLED));
+        self.health().why_unhealthy().or(unreached).map(str::to_owned)
+    }
+
+    /// The missing agents, if nothing else speaks against this binary and other agents prove that it accepts connections.
+    async fn possibly_offline(&self, trial: &Trial, awaited: Awaited) -> BTreeSet<String> {
+        match awaited {
+            Awaited::Each(missing) if !missing.is_empty() && self.own_fault(trial).is_none() => {
+                let (agents, _) = self.agents().await.unwrap_or_default();
+                if agents.iter().any(|agent| agent.is_connected) { missing } else { BTreeSet::new() }
+            }
+            _ => BTreeSet::new(),
+        }
     }
 }
 
