@@ -221,7 +221,7 @@ module.exports = (story) => {
 
   story("a Lease or an Event is deleted although it was renewed, but not a Lease with a new holder", async (page) => {
     const lease = (name) => object("coordination.k8s.io/v1", "Lease", name, { spec: { holderIdentity: "a" } });
-    apply("renewed", lease("lock"), lease("row"), object("v1", "Event", "again", { involvedObject: { namespace: "renewed" }, count: 1 }));
+    apply("renewed", lease("lock"), lease("row"), lease("taken"), object("v1", "Event", "again", { involvedObject: { namespace: "renewed" }, count: 1 }));
     const renewal = { spec: { renewTime: "2030-01-01T00:00:00.000000Z" } };
     const change = (name, changes) => kubectl("-n", "renewed", "patch", name, "--type=merge", "--patch", JSON.stringify(changes));
     for (const [id, name, changes, outcome] of [
@@ -235,12 +235,13 @@ module.exports = (story) => {
       await page.sees(outcome);
     }
     await page.visit("/r/leases.coordination.k8s.io?ns=renewed");
-    await page.getByLabel("Select row").check();
+    for (const name of ["row", "taken"]) await page.getByLabel(`Select ${name}`).check();
     await page.push("Delete");
     change("lease/row", renewal);
+    change("lease/taken", { spec: { holderIdentity: "b" } });
     await confirm(page, "Delete");
-    await page.sees("Deleted 1 Lease.");
-    assert.deepEqual(names("renewed", "leases,events"), []);
+    await page.sees("Deleted 1 of 2 Leases.");
+    assert.deepEqual(names("renewed", "leases,events"), ["taken"]);
     discard("renewed");
   });
 
@@ -437,6 +438,7 @@ module.exports = (story) => {
     await eventually(() => assert.throws(() => kubectl("-n", "default", "create", "configmap", "banned", "--dry-run=server"), /denied/));
     await page.visit("/apply?ns=allowed");
     await paste(page, object("v1", "Namespace", "allowed"), map("banned"));
+    await page.sees(/They may refuse it, as those of default do: .*denied/);
     await page.push("Apply");
     await page.sees("Applied 2 objects.");
     kubectl("delete", "validatingadmissionpolicybinding/ban", "validatingadmissionpolicy/ban");

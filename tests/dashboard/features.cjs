@@ -176,6 +176,9 @@ module.exports = (story) => {
     await page.sees("Forbid treats it like a scheduled run");
     await inspect(page, "run");
     const suggested = await page.getByLabel("Name of the Job").inputValue();
+    await page.route("**/namespaces/cron/jobs", (route) => route.fulfill({ status: 500, body: "no list of Jobs" }), { times: 1 });
+    await page.push("Run");
+    await page.sees("no list of Jobs");
     await page.push("Run");
     await page.sees("Job theirs has not finished");
     kubectl("-n", "cron", "patch", "job/theirs", "--patch", '{"spec": {"activeDeadlineSeconds": 1}}');

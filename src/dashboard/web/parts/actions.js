@@ -1,7 +1,7 @@
 // What can be done to an object, and which of it this user may do.
 
 import { can } from "../lib/access.js";
-import { request } from "../lib/api.js";
+import { codeOf, request } from "../lib/api.js";
 import { createObject, deleteObject, patchObject, randomSuffix, SELF_RENEWING, verify } from "../lib/changes.js";
 import { h } from "../lib/dom.js";
 import { entries, plural } from "../lib/format.js";
@@ -45,9 +45,9 @@ export function restartPods(target) {
   return patchObject(target, { spec: { template: { metadata: { annotations } } } });
 }
 
-/** The names of a CronJob's unfinished Jobs. Its status, which omits those that kubectl has created, serves if the Jobs cannot be listed. @param {Item} cronJob */
+/** The names of a CronJob's unfinished Jobs. Its status, which omits those that kubectl has created, serves if the user may not list Jobs. @param {Item} cronJob */
 async function activeRuns({ metadata: { namespace, uid }, status }) {
-  const list = await request(apiPath(builtIn("jobs.batch"), namespace)).catch(() => null);
+  const list = await request(apiPath(builtIn("jobs.batch"), namespace)).catch((error) => (codeOf(error) === 403 ? null : Promise.reject(error)));
   if (!list) return entries(status?.active).map(({ name }) => name);
   const hasEnded = (/** @type {Item} */ job) => entries(job.status?.conditions).some(({ type, status }) => status === "True" && ["Complete", "Failed"].includes(type));
   return entries(list.items).filter((job) => controllerOf(job)?.uid === uid && !hasEnded(job)).map(({ metadata }) => metadata.name);

@@ -88,10 +88,11 @@ export function confirmOperation({ verb, done, effect, run }, kind, selected, se
   /** @type {Item[] | undefined} */
   let order;
   const redraw = throttle(200, () => draw(order));
+  const holderOf = (/** @type {Item} */ row) => (kind.kind === "Lease" ? row.cells?.[1] : null);
   // The generation counts the changes of a spec, so a restart whose response was lost is not made twice.
   // A row has only metadata, so for a kind without generations any change counts.
   const premise = (/** @type {Item} */ row) => ({
-    content: SELF_RENEWING.includes(kind.id) ? null : (row.metadata.generation ?? row.metadata.resourceVersion),
+    content: SELF_RENEWING.includes(kind.id) ? holderOf(row) : (row.metadata.generation ?? row.metadata.resourceVersion),
     owner: controllerOf(row),
     "match with the search": matches(row),
   });

@@ -13,7 +13,7 @@ import { checkbox, notice, page, state } from "../parts/states.js";
 /** How long a kind may take to be served after its definition was applied. */
 const DEFINITION_TRIES = 20;
 const DEFAULT_NAMESPACE = "default";
-/** Every cluster has these namespaces. They stand in for one that does not exist yet, and a refusal in only one is due to its own policies. */
+/** Every cluster has these namespaces. They stand in for one that does not exist yet, to which a policy that refuses in only one may or may not apply. */
 const STAND_INS = [DEFAULT_NAMESPACE, "kube-public"];
 /** A controller creates these in every new namespace, at about the time when the text does. */
 const IN_EVERY_NAMESPACE = ["ServiceAccount default", "ConfigMap kube-root-ca.crt"];
@@ -51,7 +51,10 @@ async function checkElsewhere(object) {
     const copy = { ...object, metadata: { ...object.metadata, namespace: standIn } };
     const error = await createObject(servedKind(object), copy, { isDryRun: true }).then(() => null, (error) => error);
     // The server validates an object before it finds that its name is taken.
-    if (!error || codeOf(error) === 409) return { verdict: "partly checked", note: `It is valid in the namespace ${standIn}. The policies of ${namespace} apply only once that exists.` };
+    if (!error || codeOf(error) === 409) {
+      const note = `It is valid in the namespace ${standIn}. The policies of ${namespace} apply only once that exists.`;
+      return { verdict: "partly checked", note: failures.length ? `${note} They may refuse it, as those of ${DEFAULT_NAMESPACE} do: ${messageOf(failures[0])}` : note };
+    }
     if (![400, 403, 404, 422].includes(codeOf(error))) throw error;
     failures.push(error);
   }
