@@ -8,8 +8,8 @@
 //! | `image_copies` | `/coracle/removed-images` |
 //! | [`node_logs`] | `/logs/` |
 //! | [`exec`], [`channel`] | `/exec`, `/attach` over WebSocket |
-//! | `stream_setup` | the wait for a WebSocket client that may not have its streams yet |
 //! | `stream_exec` | the same over SPDY streams |
+//! | `stream_setup` | the wait for a WebSocket client that may not have its streams yet |
 //! | [`port_forward`] | `/portForward`: which ports, which protocol |
 //! | [`channel_forward`] | ports over the channels of a WebSocket |
 //! | [`stream_forward`], [`spdy`] | ports over SPDY streams, as kubectl does |

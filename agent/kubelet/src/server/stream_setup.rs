@@ -4,9 +4,11 @@
 //! yet (kubernetes/kubernetes#131189). It sends input and terminal sizes only afterwards, so either proves that they exist. Without
 //! input the protocol has no such proof, because the read loop also answers pings. Two measures replace it:
 //!
-//! - Output waits for a pong, which shows that the client has got as far as the race, and then for [`SETUP_TIME`].
+//! - Output waits for a pong, which shows that the client has got as far as the race, and then for [`SETUP_TIME`]. Both are repeated,
+//!   because a CPU limit may stop the whole client right after a pong, and the second one shows that it runs again.
 //! - The first byte of the final Status precedes the output. The read loop blocks on that byte until all streams exist. If it
 //!   discards the byte instead, the Status is invalid, so the client fails and does not report success with output missing.
+//!   Only a client that discards every message, and creates its streams just before it reads the close frame, notices nothing.
 
 use std::time::Duration;
 
@@ -22,8 +24,10 @@ use tokio_tungstenite::tungstenite::protocol::Message;
 const V5: &str = "v5.channel.k8s.io";
 /// The first minor version of client-go that creates its streams before it reads.
 const FIXED_MINOR: u32 = 34;
-/// The setup takes microseconds, but on a busy machine its thread may wait for several time slices.
-pub(super) const SETUP_TIME: Duration = Duration::from_millis(30);
+/// The wait after each pong. The setup takes microseconds, but on a busy machine its thread may wait for several time slices.
+pub(super) const SETUP_TIME: Duration = Duration::from_millis(15);
+/// How many pongs precede the output.
+pub(super) const PONGS: u32 = 2;
 /// How long a client that answers no ping delays its output.
 pub(super) const PONG_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -60,14 +64,18 @@ impl Client {
         if self == Client::Ready {
             return None;
         }
-        let mut deadline = Instant::now() + PONG_TIMEOUT;
-        socket.send(Message::Ping(Bytes::new())).await.ok()?;
-        loop {
-            match timeout_at(deadline, socket.next()).await.ok()?? {
-                Ok(Message::Ping(_) | Message::Pong(_)) => deadline = deadline.min(Instant::now() + SETUP_TIME),
-                input => return Some(input),
+        let limit = Instant::now() + PONG_TIMEOUT;
+        for _ in 0..PONGS {
+            socket.send(Message::Ping(Bytes::new())).await.ok()?;
+            let mut deadline = limit;
+            while let Ok(message) = timeout_at(deadline, socket.next()).await {
+                match message? {
+                    Ok(Message::Ping(_) | Message::Pong(_)) => deadline = deadline.min(Instant::now() + SETUP_TIME),
+                    input => return Some(input),
+                }
             }
         }
+        None
     }
 }
 

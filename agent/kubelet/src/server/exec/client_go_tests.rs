@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_tungstenite::tungstenite::Error;
 use tokio_tungstenite::tungstenite::protocol::Message;
 
-use super::super::stream_setup::{PONG_TIMEOUT, SETUP_TIME};
+use super::super::stream_setup::{PONG_TIMEOUT, PONGS, SETUP_TIME};
 use super::*;
 
 const V5: Protocol = Protocol { name: "v5.channel.k8s.io", base64: false, status: true, close: true };
@@ -81,6 +81,8 @@ struct Script {
     creates_other_streams: Duration,
     /// It takes this long to log a discarded message.
     logs: Duration,
+    /// The whole process stands still from its first pong until this time.
+    resumes: Duration,
     closes_stdin: bool,
     ignores_pings: bool,
 }
@@ -122,6 +124,7 @@ async fn run(client: Client, mode: Mode, script: Script) -> Outcome {
                 if !script.ignores_pings {
                     to_server.send(Message::Pong(message.into_data())).unwrap();
                 }
+                sleep_until(begin + script.resumes).await;
                 continue;
             };
             let created = if channel == ERROR { script.creates_error_stream } else { script.creates_other_streams };
@@ -160,6 +163,20 @@ async fn a_client_that_reads_before_it_has_streams_loses_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_client_that_is_throttled_after_its_first_pong_loses_nothing() {
+    let created = SECOND + SETUP_TIME / 2;
+    for client in [Client::ClientGo, Client::MaybeClientGo] {
+        let script = Script {
+            resumes: SECOND,
+            creates_error_stream: created,
+            creates_other_streams: created,
+            ..Script::default()
+        };
+        run(client, Mode::Exec, script).await.assert_complete();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn client_go_may_stall_for_any_time_after_its_first_stream() {
     let script = || Script { creates_other_streams: 100 * SECOND, ..Script::default() };
     assert_eq!(run(Client::MaybeClientGo, Mode::Exec, script()).await.discarded, 3, "the wait alone is too short");
@@ -171,7 +188,7 @@ async fn client_go_may_stall_for_any_time_after_its_first_stream() {
 #[tokio::test(start_paused = true)]
 async fn client_go_fails_if_it_has_discarded_output() {
     // The streams exist just in time for the last message.
-    let created = SETUP_TIME + 3 * SECOND;
+    let created = PONGS * SETUP_TIME + 3 * SECOND;
     let script =
         Script { creates_error_stream: created, creates_other_streams: created, logs: SECOND, ..Script::default() };
     let outcome = run(Client::ClientGo, Mode::Exec, script).await;
@@ -184,7 +201,7 @@ async fn the_wait_ends_with_input_and_has_a_bound() {
     for (client, script, expected) in [
         (Client::Ready, Script::default(), Duration::ZERO),
         (Client::ClientGo, Script { closes_stdin: true, ..Script::default() }, Duration::ZERO),
-        (Client::MaybeClientGo, Script::default(), SETUP_TIME),
+        (Client::MaybeClientGo, Script::default(), PONGS * SETUP_TIME),
         (Client::MaybeClientGo, Script { ignores_pings: true, ..Script::default() }, PONG_TIMEOUT),
     ] {
         let outcome = run(client, Mode::Exec, script).await;
