@@ -60,8 +60,9 @@ impl Host for UpgradeHost {
 pub(crate) fn machines(cluster: &Cluster, settings: &Settings, links: NodeLinks, own: Upgrader) -> Machines {
     let host = Arc::new(UpgradeHost { cluster: cluster.clone(), snapshot_dir: settings.snapshots.dir.clone() });
     let machines = Machines { name: cluster.name.clone(), node: cluster.node.clone(), host, links, own };
-    let listed = machines.clone();
-    machines.own.set_agents(Box::new(move || listed.agents()));
+    // A witness accepts no tunnels, so its trial has no agent to wait for.
+    let served = (!settings.is_witness).then(|| machines.clone());
+    machines.own.set_agents(Box::new(move || served.as_ref().map_or(Ok(Vec::new()), Machines::agents)));
     machines
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::failover::LEASE_NAMESPACE;
+use coracle_apimachinery::kubernetes::BUILD_SUFFIX;
 use coracle_apimachinery::release::UPGRADE_PATH;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::nodes::links::NodeLinks;
@@ -127,9 +128,10 @@ struct NodeStatus {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct NodeInfo {
     architecture: String,
+    kubelet_version: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -137,6 +139,17 @@ struct NodeInfo {
 struct Condition {
     r#type: String,
     status: String,
+}
+
+impl NodeStatus {
+    fn is_ready(&self) -> bool {
+        self.conditions.iter().any(|it| it.r#type == "Ready" && it.status == "True")
+    }
+
+    /// Other programs register Nodes too, such as a virtual kubelet. They never open a tunnel.
+    fn is_from_coracle(&self) -> bool {
+        self.node_info.kubelet_version.ends_with(BUILD_SUFFIX)
+    }
 }
 
 impl Observed {
@@ -169,18 +182,22 @@ impl Machines {
     /// The store cannot be read.
     pub fn all(&self) -> Result<Vec<Machine>, Status> {
         let mut all = self.servers();
-        let agent = |node: Node| all.iter().all(|server| server.name != node.metadata.name).then_some(node);
-        let nodes = required(Objects::new(self.node.store().clone()).scan("", "nodes", "").project(agent))?;
+        let nodes = self.nodes_except(&all)?;
         all.extend(nodes.into_iter().map(|Node { metadata, status }| {
             let architecture = release::architecture(&status.node_info.architecture);
             Machine {
                 name: metadata.name,
                 member: None,
                 architecture: (!architecture.is_empty()).then(|| architecture.to_owned()),
-                is_ready_in_api: status.conditions.iter().any(|it| it.r#type == "Ready" && it.status == "True"),
+                is_ready_in_api: status.is_ready(),
             }
         }));
         Ok(all)
+    }
+
+    fn nodes_except(&self, servers: &[Machine]) -> Result<Vec<Node>, Status> {
+        let other = |node: Node| servers.iter().all(|server| server.name != node.metadata.name).then_some(node);
+        required(Objects::new(self.node.store().clone()).scan("", "nodes", "").project(other))
     }
 
     /// The agents, as the trial of this server needs them.
@@ -189,15 +206,16 @@ impl Machines {
     /// The store cannot be read.
     pub fn agents(&self) -> anyhow::Result<Vec<Agent>> {
         let objects = Objects::new(self.node.store().clone());
-        let is_alone = self.node.members().len() == 1;
-        let agent = |Machine { name, is_ready_in_api, .. }| {
+        let servers = self.servers();
+        let is_alone = servers.len() == 1;
+        let agent = |Node { metadata: Name { name }, status }| {
             let lease =
                 if is_alone { None } else { objects.row("coordination.k8s.io", "leases", LEASE_NAMESPACE, &name)? };
             let (is_connected, lease_revision) = (self.links.get(&name).is_some(), lease.map(|row| row.mod_revision));
-            Ok(Agent { name, is_connected, is_ready: is_ready_in_api, lease_revision })
+            Ok(Agent { name, is_connected, is_ready: status.is_ready(), lease_revision })
         };
-        let all = self.all().map_err(|status| anyhow::anyhow!("{}", status.message()))?;
-        all.into_iter().filter(|machine| machine.member.is_none()).map(agent).collect()
+        let nodes = self.nodes_except(&servers).map_err(|status| anyhow::anyhow!("{}", status.message()))?;
+        nodes.into_iter().filter(|node| node.status.is_from_coracle()).map(agent).collect()
     }
 
     /// Sends each machine its request.

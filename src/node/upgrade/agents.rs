@@ -20,7 +20,7 @@ const OFFLINE_TIMEOUT: Duration = Duration::from_secs(70);
 /// Agents that one message names.
 const NAMED: usize = 5;
 
-/// A Node that is not a server's.
+/// A machine that runs Coracle and is not a server.
 #[derive(Clone, Debug)]
 pub struct Agent {
     /// Its name.

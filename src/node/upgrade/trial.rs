@@ -126,6 +126,7 @@ impl Upgrader {
         *self.0.unsaved_failure.lock() = Some(failure.clone());
         let _ = Record::update(&self.0.data_dir, |record| {
             (record.trial, record.failure) = (None, Some(failure));
+            record.missing.clear();
             Ok(())
         });
     }
