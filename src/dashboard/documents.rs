@@ -72,7 +72,7 @@ fn too_large(limit: &str) -> Status {
 fn read(text: &str) -> Result<Value, Status> {
     let invalid = |error: coracle_schema::text::Error| Status::bad_request(brief(&error));
     let mut objects = Vec::new();
-    for document in yaml::documents_within(text.trim_start_matches('\u{feff}'), VALUES_MAX).map_err(invalid)? {
+    for document in yaml::documents_within(text, VALUES_MAX).map_err(invalid)? {
         document.refuse_duplicates().map_err(invalid)?;
         let mut value = document.to_value();
         let is_list = value["kind"].as_str().is_some_and(|kind| kind.ends_with("List"));

@@ -178,6 +178,8 @@ pub fn has_extension(path: &Path, extensions: &[&str]) -> bool {
 /// Whether a file that is not read by its name looks as if it were meant to be. Backups and hidden files do not.
 pub fn is_misnamed(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().trim().to_lowercase();
+    // wget keeps the query of a URL in the name.
+    let name = name.split('?').next().unwrap_or_default();
     let ending = name.rsplit_once('.').map(|(_, ending)| ending);
     !name.starts_with('.')
         && !name.starts_with("readme")

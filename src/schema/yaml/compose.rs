@@ -5,7 +5,7 @@ use std::io::{BufReader, Chain, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use coracle_apimachinery::redact::mark_key;
-use libyaml_safer::{Encoding, ErrorKind, Event, EventData, Parser, ScalarStyle};
+use libyaml_safer::{Encoding, ErrorKind, Event, EventData, Mark, Parser, ScalarStyle};
 use serde_json::Value;
 
 use super::scalar::{self, CORE_TAGS, Meaning};
@@ -336,10 +336,13 @@ impl<'a, T: Tree> Composer<'a, T> {
         }
     }
 
-    /// Checks a scalar without quotes and tag that ends at the byte `end`.
-    fn check_plain(&mut self, value: &str, anchor: Option<&String>, end: usize) {
+    /// Checks a scalar without quotes and tag.
+    fn check_plain(&mut self, value: &str, anchor: Option<&String>, start: Mark, end: usize) {
+        let source = self.text.get(start.index as usize..end).unwrap_or_default();
         if let Some(kind) = slip::of_plain(value) {
             self.note(self.line, kind, None);
+        } else if slip::swallows_item(source, start.column as usize) {
+            self.note(self.line, SlipKind::SwallowedItem, None);
         } else if value.is_empty() && anchor.is_some() {
             self.note(self.line, SlipKind::Anchor, anchor.cloned());
         } else if value.is_empty() && self.text.get(end..).is_some_and(slip::is_commented_value) {
@@ -364,7 +367,7 @@ impl<'a, T: Tree> Composer<'a, T> {
                 }
                 self.charge_tag(tag.as_deref())?;
                 if style == ScalarStyle::Plain && tag.is_none() {
-                    self.check_plain(&value, anchor.as_ref(), event.end_mark.index as usize);
+                    self.check_plain(&value, anchor.as_ref(), event.start_mark, event.end_mark.index as usize);
                 }
                 (anchor, self.scalar(value, style, tag.as_deref())?)
             }

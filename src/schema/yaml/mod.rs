@@ -163,6 +163,24 @@ fn is_json(text: &str) -> bool {
 }
 
 fn nodes(text: &str, extent: Extent) -> Result<File, Error> {
+    let mut file = outer_nodes(text, extent)?;
+    file.slips.extend(file.documents.iter().filter_map(|document| slip_in_helm_values(document, extent)));
+    file.slips.order_by_key(|slip| slip.line);
+    Ok(file)
+}
+
+/// The values of a HelmChart or HelmChartConfig are YAML in a string. helm itself reports their errors of syntax.
+fn slip_in_helm_values(document: &Node, extent: Extent) -> Option<Slip> {
+    if !document.get("apiVersion")?.text()?.starts_with("helm.cattle.io/") {
+        return None;
+    }
+    let values = document.get("spec")?.get("valuesContent")?;
+    let slip = outer_nodes(values.text()?, extent).ok()?.slips.into_iter().min_by_key(|slip| slip.line)?;
+    let kind = SlipKind::InHelmValues(Box::new(slip.into()));
+    Some(Slip { line: values.line, key: Some("valuesContent".to_owned()), kind })
+}
+
+fn outer_nodes(text: &str, extent: Extent) -> Result<File, Error> {
     let text = text::decode(text.as_bytes())?;
     let mut file = match compose::read(&text, extent) {
         Ok(stream) => File { documents: stream.documents, slips: stream.slips },
@@ -172,7 +190,6 @@ fn nodes(text: &str, extent: Extent) -> Result<File, Error> {
         Err(fault) => json_stream(&text).ok_or_else(|| explain(&fault, &text))?,
     };
     file.documents.iter().for_each(|document| slip::find_duplicates(document, slip::differ, &mut file.slips));
-    file.slips.order_by_key(|slip| slip.line);
     Ok(file)
 }
 
@@ -196,7 +213,13 @@ fn json_stream(text: &str) -> Option<File> {
 /// The parser's words with the true line, and the usual remedy.
 fn explain(fault: &Fault, text: &str) -> Error {
     let rest = fault.offset.and_then(|offset| text.get(offset..)).unwrap_or_default();
+    // A key that does not end with a colon and a space fails only on the next line.
+    let has_no_break_space = text.lines().skip(fault.line.saturating_sub(2)).take(2).any(|it| it.contains('\u{a0}'));
+    let is_in_property =
+        fault.context.is_some_and(|(what, _)| [" tag", " anchor", " alias"].iter().any(|it| what.ends_with(it)));
     let remedy = match fault.problem.as_str() {
+        _ if has_no_break_space => "; this line or the one above has a no-break space, so type it again",
+        _ if rest.starts_with("```") => "; remove the lines with ```",
         _ if rest.starts_with('\t') => "; indent with spaces, not tabs",
         "found character that cannot start any token" | "found unexpected ':'" => "; put the value in quotes",
         "mapping values are not allowed in this context" => {
@@ -204,6 +227,7 @@ fn explain(fault: &Fault, text: &str) -> Error {
         }
         "could not find expected ':'" => "; a key ends with a colon and a space",
         "did not find expected key" | "did not find expected '-' indicator" => "; check the indentation and the quotes",
+        _ if is_in_property => "; put a value that begins with !, & or * in quotes",
         _ if fault.kind == compose::FaultKind::UnknownEscape => "; put a value with backslashes in single quotes",
         _ if fault.kind == compose::FaultKind::UnknownAnchor => "; put a value that begins with * in quotes",
         _ => "",

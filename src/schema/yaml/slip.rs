@@ -9,6 +9,8 @@ use crate::text::Error;
 
 /// Slips of one text that are kept.
 pub(super) const MAX_SLIPS: usize = 100;
+/// Programs that write YAML fold a line only beyond this column.
+const FOLDING_COLUMN: usize = 80;
 /// What follows `!!` in the tags that YAML 1.1 defines.
 const CORE_TYPES: &str = "binary bool float int map merge null omap pairs seq set str timestamp value";
 
@@ -38,10 +40,14 @@ pub enum SlipKind {
     Comment,
     #[error("YAML reads a key as a number or a boolean, which changes its spelling; put the key in quotes")]
     RetypedKey,
-    #[error("typographic quotation marks are part of the value; replace them with straight ones")]
+    #[error("typographic quotation marks are part of the value; replace them with straight ones, or add those")]
     TypographicQuotes,
     #[error("a no-break space or an invisible character is part of the text; type the line again")]
     InvisibleCharacter,
+    #[error("the item of a list on the next line is a part of this value; check its indentation")]
+    SwallowedItem,
+    #[error("{0}")]
+    InHelmValues(Box<Error>),
     #[error("found a second document; this file must contain only one")]
     SecondDocument,
 }
@@ -67,10 +73,20 @@ pub(super) fn is_core_tag(tag: &str) -> bool {
 pub(super) fn of_plain(text: &str) -> Option<SlipKind> {
     let is_invisible = |letter: char| letter.is_whitespace() || matches!(letter, '\u{200b}' | '\u{2060}' | '\u{feff}');
     let is_quote = |letter: char| ('\u{2018}'..='\u{201f}').contains(&letter);
-    if text.starts_with(is_invisible) || text.ends_with(is_invisible) {
+    // A key or an item of a list whose separating space is a no-break one is a part of a scalar.
+    let is_joined =
+        text.split_once('\u{a0}').is_some_and(|(word, _)| word == "-" || (word.ends_with(':') && !word.contains(' ')));
+    if is_joined || text.starts_with(is_invisible) || text.ends_with(is_invisible) {
         return Some(SlipKind::InvisibleCharacter);
     }
     (text.starts_with(is_quote) && text.ends_with(is_quote)).then_some(SlipKind::TypographicQuotes)
+}
+
+/// Whether a scalar without quotes, which is written as `source` from `column` on, is one word above an item of a list.
+pub(super) fn swallows_item(source: &str, column: usize) -> bool {
+    source.split_once('\n').is_some_and(|(first, rest)| {
+        column + first.len() < FOLDING_COLUMN && !first.trim_end().contains(' ') && rest.trim_start().starts_with("- ")
+    })
 }
 
 /// Whether the text behind an empty value is a comment that looks like the value.

@@ -327,6 +327,7 @@ async fn a_forgotten_separator_or_a_mistaken_name_is_a_finding_and_deletes_nothi
     for (name, content, expected) in [
         ("a.yaml", map("one") + &map("two"), "a.yaml is not applied: line 7: duplicate key \"metadata\""),
         ("a.yaml", map("two").replace("one", "!secret x"), "a.yaml is not applied: line 4: a: YAML drops"),
+        ("b.yaml?raw=true", map("one"), "b.yaml?raw=true is not applied: its name"),
         ("b.yaml.txt", map("one"), "b.yaml.txt is not applied: its name does not end in .yaml"),
     ] {
         let mut folder = Folder::new().await;
