@@ -295,7 +295,7 @@ impl Running {
             metrics_services::start(term, &own, &node, has_metrics_ports);
             let writer = node.clone();
             let on_change = move || client_writes::note_accepted(&writer);
-            manifests::start(term, &api, (&name, &data_dir), &disabled_manifests, &findings, on_change);
+            manifests::start(term, &api, &name, &data_dir, &disabled_manifests, &findings, on_change);
             if let Some(helm) = &helm {
                 coracle_helm::start(term, helm.clone());
             }

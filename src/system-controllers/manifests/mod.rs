@@ -64,7 +64,8 @@ pub fn folder(data_dir: &Path) -> PathBuf {
 pub fn start(
     term: &Term,
     api: &ApiServer,
-    (server, data_dir): (&str, &Path),
+    server: &str,
+    data_dir: &Path,
     disabled: &[String],
     findings: &Findings,
     on_change: impl Fn() + Clone + Send + Sync + 'static,
