@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use coracle_apimachinery::field::ErrorList;
 use coracle_apimachinery::ordering::Order;
 use coracle_auth::component_config::Section;
-use coracle_schema::text;
+use coracle_schema::{text, yaml};
 use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -138,6 +138,8 @@ impl Files {
             let path = entry.map_err(unreadable)?.path();
             if text::has_extension(&path, &["yaml", "yml", "json"]) && !path.is_dir() {
                 paths.push(path);
+            } else if let Some(error) = yaml::misnamed_manifest(&path) {
+                return Err(error.in_file(&path));
             }
         }
         paths.order_by(|a, b| a.cmp(b));

@@ -101,6 +101,9 @@ fn one_fault_refuses_a_directory() {
         let found = policies(directory.path()).unwrap_err();
         assert!(found.contains(error), "{found}");
     }
+    std::fs::remove_file(&file).unwrap();
+    std::fs::write(file.with_added_extension("txt"), good).unwrap();
+    assert!(policies(directory.path()).unwrap_err().contains("a.yaml.txt: its name does not end in .yaml"));
     assert!(policies(Path::new("relative")).unwrap_err().contains("must be an absolute file path"));
     assert!(policies(&directory.path().join("absent")).is_err());
 }
