@@ -131,7 +131,7 @@ pub fn unused(folder: &Path, keys: &ClusterKeys) -> Vec<PathBuf> {
 fn read(path: &Path) -> Result<Option<String>, PkiError> {
     match std::fs::read(path) {
         Ok(bytes) if bytes.len() > MAX_BYTES => Err(Problem::TooLarge.of(path)),
-        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+        Ok(bytes) => Ok(Some(coracle_schema::text::decode_lossy(&bytes).into_owned())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && !path.is_symlink() => Ok(None),
         Err(source) => Err(PkiError::File { path: path.to_owned(), source }),
     }
