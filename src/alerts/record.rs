@@ -29,7 +29,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 /// By [`super::observation::key`].
 pub(super) type Alerts = OrdMap<String, Alert>;
 
-/// A problem whose beginning was posted.
+/// A problem whose beginning was posted, or waits for the receiver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Alert {

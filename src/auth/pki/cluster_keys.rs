@@ -33,6 +33,8 @@ pub struct ClusterKeys {
     pub agent_secret: String,
     /// Server and agent secret of before, good until the rotation ends.
     pub old_secrets: Option<(String, String)>,
+    /// How often the secrets were replaced. A server that restores a snapshot may be ahead of it or behind it.
+    secret_renewals: u64,
     /// The rotation that is under way.
     pub rotation: Option<Rotation>,
     /// Authorities that are trusted too during a rotation: those to come, then those of before.
@@ -87,6 +89,8 @@ struct Record {
     agent_secret: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     old_secrets: Option<(String, String)>,
+    #[serde(default)]
+    secret_renewals: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rotation: Option<Rotation>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -184,6 +188,7 @@ impl ClusterKeys {
             server_secret: random_secret()?,
             agent_secret: random_secret()?,
             old_secrets: None,
+            secret_renewals: 0,
             rotation: None,
             other: None,
             generation: 0,
@@ -256,11 +261,12 @@ impl ClusterKeys {
         self.revocations.add(node, secret, (self.generation, oldest_trusted), now)
     }
 
-    /// Keeps the revocations of `newer` in keys that a snapshot brought back, and with them its join tokens: the revoked machines
-    /// hold those of the snapshot. Kubeconfigs that were issued or revoked since stay so. Returns whether anything changed.
+    /// Keeps the revocations of `newer` in keys that a snapshot brought back. Its join tokens stay if those of the snapshot were
+    /// replaced, or if revoked machines hold them. Kubeconfigs that were issued or revoked since stay so. Returns whether anything changed.
     pub fn keep_revocations(&mut self, newer: &ClusterKeys) -> bool {
-        let changed = self.revocations.merge(&newer.revocations);
+        let changed = self.revocations.merge(&newer.revocations) || newer.secret_renewals > self.secret_renewals;
         if changed {
+            self.secret_renewals = newer.secret_renewals;
             self.server_secret.clone_from(&newer.server_secret);
             self.agent_secret.clone_from(&newer.agent_secret);
             self.old_secrets.clone_from(&newer.old_secrets);
@@ -282,6 +288,7 @@ impl ClusterKeys {
     pub(super) fn renew_secrets(&mut self) -> Result<(), PkiError> {
         self.server_secret = random_secret()?;
         self.agent_secret = random_secret()?;
+        self.secret_renewals += 1;
         Ok(())
     }
 
@@ -313,6 +320,7 @@ impl ClusterKeys {
             server_secret: self.server_secret.clone(),
             agent_secret: self.agent_secret.clone(),
             old_secrets: self.old_secrets.clone(),
+            secret_renewals: self.secret_renewals,
             rotation: self.rotation.clone(),
             other,
             generation: self.generation,
@@ -347,6 +355,7 @@ impl ClusterKeys {
             server_secret: record.server_secret,
             agent_secret: record.agent_secret,
             old_secrets: record.old_secrets,
+            secret_renewals: record.secret_renewals,
             rotation: record.rotation,
             other: record.other.as_ref().map(Pairs::open).transpose()?,
             generation: record.generation,
@@ -375,5 +384,17 @@ mod tests {
         assert_eq!(again.agent_secret, keys.agent_secret);
         assert_ne!(keys.agent_secret, keys.server_secret);
         assert!(matches!(ClusterKeys::from_record(b"{}"), Err(PkiError::BadRecord(_))));
+    }
+
+    #[test]
+    fn the_later_join_tokens_survive_a_restore_whichever_side_has_them() {
+        let earlier = ClusterKeys::generate(SystemTime::now()).unwrap();
+        let mut later = earlier.copy().unwrap();
+        later.renew_secrets().unwrap();
+        for (snapshot, server, changes) in [(&earlier, &later, true), (&later, &earlier, false)] {
+            let mut restored = snapshot.copy().unwrap();
+            assert_eq!(restored.keep_revocations(&server.copy().unwrap()), changes);
+            assert_eq!(restored.to_record().unwrap(), later.to_record().unwrap());
+        }
     }
 }

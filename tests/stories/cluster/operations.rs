@@ -154,6 +154,23 @@ fn a_revoked_node_stays_out_across_a_restore_and_its_name_can_be_used_again() {
 }
 
 #[test]
+fn a_restore_does_not_bring_back_a_rotated_token() {
+    let mut cluster = Cluster::of(1, 0, &[NO_AGENT]);
+    let leaked = cluster.token("token");
+    let saved = cluster.hosts[0].coracle(&["snapshot", "save"]).unwrap();
+    cluster.hosts[0].coracle(&["token", "rotate"]).unwrap();
+    let rotated = assert_eventually!(60, "the file has the new token", {
+        let token = cluster.token("token");
+        if token == leaked { Err("the old one".to_owned()) } else { Ok(token) }
+    });
+    cluster.hosts[0].stop();
+    cluster.hosts[0].coracle(&["snapshot", "restore", saved.split_whitespace().next().unwrap()]).unwrap();
+    cluster.start(0);
+    cluster.wait_ready(0);
+    assert_eq!(cluster.token("token"), rotated);
+}
+
+#[test]
 fn a_deleted_node_follows_a_rotation_only_with_a_valid_token() {
     let mut cluster = Cluster::of(1, 0, &[NO_AGENT]);
     let token = cluster.hosts[0].coracle(&["token", "create"]).unwrap();
