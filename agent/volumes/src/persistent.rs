@@ -101,7 +101,8 @@ async fn read_claim(host: &VolumeHost, pod: &Pod, name: &str) -> Result<Persiste
 /// When the claim cannot be read.
 pub async fn has_one_writer(host: &VolumeHost, pod: &Pod, claim: &str) -> Result<bool, VolumeError> {
     let modes = read_claim(host, pod, claim).await?.spec.and_then(|spec| spec.access_modes).unwrap_or_default();
-    Ok(modes.iter().all(|mode| mode != "ReadWriteMany"))
+    let has = |wanted: &str| modes.iter().any(|mode| mode == wanted);
+    Ok((has("ReadWriteOnce") || has("ReadWriteOncePod")) && !has("ReadWriteMany"))
 }
 
 /// A pod that names its node has passed no scheduler: the same path on another node is not its data.

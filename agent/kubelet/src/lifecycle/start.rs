@@ -63,13 +63,19 @@ impl Run {
     }
 
     /// Pulls the image of a container, and finds those faults of its start that show without a sandbox.
-    pub(super) async fn rehearse(&self, container: &Container, tools: &mut Tools) -> Result<(), StartError> {
+    pub(super) async fn rehearse(
+        &self,
+        container: &Container,
+        needs_variables: bool,
+        tools: &mut Tools,
+    ) -> Result<(), StartError> {
         let image = self.image(container, tools).await?;
-        let verified = config::verify_non_root(&self.pod, container, &image.image);
+        // An image that is refused is not kept, so that `Always` finds a corrected one.
+        config::verify_non_root(&self.pod, container, &image.image)
+            .map_err(|message| self.failure(container, "CreateContainerConfigError", message))?;
         tools.wait.keep_image(container, image);
-        verified.map_err(|message| self.failure(container, "CreateContainerConfigError", message))?;
         // An init container has yet to write the files of such variables.
-        if env_file::selectors(container).is_empty() {
+        if needs_variables && env_file::selectors(container).is_empty() {
             self.environment(container, &[], &tools.volumes).await?;
         }
         Ok(())

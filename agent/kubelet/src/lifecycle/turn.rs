@@ -2,6 +2,7 @@
 //!
 //! The turn is the pod's record of that volume. It is written under a lock before the first container starts, outlasts restarts of
 //! the agent and the machine, and is removed only after the last container has ended. A pod that has it never waits again.
+//! Only a pod that could start takes the turn: the Deployment does not stop its newest pod in favour of an older one that waits.
 
 use std::time::Duration;
 
@@ -33,8 +34,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// What a worker remembers of its pod's wait.
 #[derive(Default)]
 pub(super) struct Wait {
-    /// Another pod has wanted the claim. If that one goes, a pod that cannot start must not take the turn from its replacement.
-    is_contested: bool,
+    /// The pod's status shows why it is held.
+    is_shown: bool,
     /// The message of the last event.
     announced: String,
     /// The images that were pulled ahead, by the container's name and image. The start then needs no registry, whatever the policy.
@@ -54,7 +55,7 @@ impl Wait {
 pub(super) enum Turn {
     /// The pod may set up its claims. The guard keeps others from doing so meanwhile.
     Granted(Option<OwnedMutexGuard<()>>),
-    /// The pod has waited for a while, and must be planned again.
+    /// The pod must be planned again, because it has waited or the claim has changed hands.
     Pending,
 }
 
@@ -82,8 +83,8 @@ impl Run {
             }
             None => Ok(Turn::Granted(None)),
         };
-        if tools.wait.is_contested && !matches!(turn, Ok(Turn::Pending)) {
-            let _ = self.progress.send(Progress::Held(WaitReasons::new()));
+        if tools.wait.is_shown && !matches!(turn, Ok(Turn::Pending)) {
+            self.show(WaitReasons::new(), tools);
         }
         turn
     }
@@ -91,31 +92,27 @@ impl Run {
     async fn contend(&self, deployment: &str, tools: &mut Tools) -> Result<Turn, NodeFailure> {
         let (volumes, claims) = self.exclusive_claims().await?;
         let pod_dir = self.context.pod_dir(&self.pod);
-        if volumes.is_empty() || volumes.iter().any(|volume| record::exists(&pod_dir, volume)) {
+        if volumes.iter().all(|volume| record::exists(&pod_dir, volume)) {
             return Ok(Turn::Granted(None));
         }
-        let lock = self.context.volumes.lock(&format!("turn of {}/{deployment}", containers::namespace(&self.pod)));
-        let mut is_prepared = false;
-        loop {
-            let guard = lock.clone().lock_owned().await;
-            let rivals = self.rivals(deployment, claims.clone()).await?;
-            let holder = self.holder(&rivals).await;
-            tools.wait.is_contested |= holder.is_some() || rivals.iter().any(|rival| !rival.is_finished);
-            if holder.is_none() && (is_prepared || !tools.wait.is_contested) {
-                return Ok(Turn::Granted(Some(guard)));
-            }
-            drop(guard);
-            if let Some(holder) = holder.filter(|_| is_prepared) {
-                self.report_wait(holder, tools);
-                if timeout(RECHECK_INTERVAL, self.release_by(holder)).await.is_err() {
-                    return Ok(Turn::Pending);
-                }
-            } else if let Some(delay) = self.prepare(&volumes, tools).await? {
-                sleep(delay).await;
-                return Ok(Turn::Pending);
-            }
-            is_prepared = true;
+        let was_taken = self.holder(deployment, &claims).await?.is_some();
+        if let Some(delay) = self.prepare(&volumes, was_taken, tools).await? {
+            sleep(delay.min(RECHECK_INTERVAL)).await;
+            return Ok(Turn::Pending);
         }
+        let lock = self.context.volumes.lock(&format!("turn of {}/{deployment}", containers::namespace(&self.pod)));
+        let guard = lock.lock_owned().await;
+        let Some(holder) = self.holder(deployment, &claims).await? else {
+            // The worker refreshes no files before the start, and they may be old by now. Its next refresh reports the failures.
+            tools.volumes.refresh(&self.context.volumes, &self.pod, self.observed.ips()).await;
+            return Ok(Turn::Granted(Some(guard)));
+        };
+        drop(guard);
+        if was_taken {
+            self.report_wait(&holder, tools);
+            let _ = timeout(RECHECK_INTERVAL, self.release_by(&holder)).await;
+        }
+        Ok(Turn::Pending)
     }
 
     /// The names of the volumes, and of their claims, that the pod writes to and that are meant for one writer.
@@ -147,13 +144,13 @@ impl Run {
         pod_span::spawn_blocking(find).await.map_err(|_| NodeFailure)
     }
 
-    async fn holder<'a>(&self, rivals: &'a [Rival]) -> Option<&'a Rival> {
-        for rival in rivals {
-            if self.holds_turn(rival).await {
-                return Some(rival);
+    async fn holder(&self, deployment: &str, claims: &OrdSet<String>) -> Result<Option<Rival>, NodeFailure> {
+        for rival in self.rivals(deployment, claims.clone()).await? {
+            if self.holds_turn(&rival).await {
+                return Ok(Some(rival));
             }
         }
-        None
+        Ok(None)
     }
 
     async fn holds_turn(&self, rival: &Rival) -> bool {
@@ -181,14 +178,22 @@ impl Run {
     }
 
     /// Does all that the start needs and that leaves the `withheld` volumes alone. Returns the delay if a container could not start.
-    async fn prepare(&self, withheld: &[&str], tools: &mut Tools) -> Result<Option<Duration>, NodeFailure> {
+    async fn prepare(
+        &self,
+        withheld: &[&str],
+        is_taken: bool,
+        tools: &mut Tools,
+    ) -> Result<Option<Duration>, NodeFailure> {
         self.set_up_volumes(withheld, tools).await?;
+        // An init container may create a Secret that a later container reads. No running pod is stopped on that chance.
+        let needs_variables =
+            is_taken || containers::spec(&self.pod).init_containers.as_ref().is_none_or(Vec::is_empty);
         let (mut reasons, mut delays) = (WaitReasons::new(), Vec::new());
         for found in containers::containers(&self.pod) {
             if found.kind == ContainerKind::Ephemeral {
                 continue;
             }
-            match self.rehearse(&found.container, tools).await {
+            match self.rehearse(&found.container, needs_variables, tools).await {
                 Ok(()) => {}
                 Err(StartError::Failed(failure)) => {
                     reasons.insert(found.container.name.clone(), failure.waiting);
@@ -198,7 +203,7 @@ impl Run {
             }
         }
         if !reasons.is_empty() {
-            let _ = self.progress.send(Progress::Held(reasons));
+            self.show(reasons, tools);
         }
         Ok(delays.into_iter().min())
     }
@@ -214,6 +219,11 @@ impl Run {
         let reason = WaitReason { reason: turns::WAITING.to_owned(), message };
         let all = containers::containers(&self.pod);
         let reasons = all.iter().map(|found| (found.container.name.clone(), reason.clone())).gather();
+        self.show(reasons, tools);
+    }
+
+    fn show(&self, reasons: WaitReasons, tools: &mut Tools) {
+        tools.wait.is_shown = !reasons.is_empty();
         let _ = self.progress.send(Progress::Held(reasons));
     }
 }

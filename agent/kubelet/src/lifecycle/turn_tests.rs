@@ -10,13 +10,19 @@ fn path(name: &str) -> String {
     format!("/api/v1/namespaces/default/pods/{name}")
 }
 
-/// A node on which the unmarked pod `old` of the Deployment `db` runs, as one of an earlier release does.
-async fn serving(mode: &str) -> TestNode {
+/// A node with the claim `data`.
+fn with_claim(mode: &str) -> TestNode {
     let node = TestNode::new();
     let claim = json!({"spec": {"volumeName": "pv", "accessModes": [mode]}, "status": {"phase": "Bound"}});
     node.api.put("/api/v1/namespaces/default/persistentvolumeclaims/data", claim);
     let volume = json!({"spec": {"local": {"path": node.context.config.data_dir}}});
     node.api.put("/api/v1/persistentvolumes/pv", volume);
+    node
+}
+
+/// A node on which the unmarked pod `old` of the Deployment `db` runs, as one of an earlier release does.
+async fn serving(mode: &str) -> TestNode {
+    let node = with_claim(mode);
     create(&node, "old", |pod| pod["metadata"]["annotations"] = json!({}));
     runs(&node, &["old"]).await;
     node
@@ -141,6 +147,47 @@ async fn a_pod_that_cannot_start_neither_asks_for_the_turn_nor_takes_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn after_a_drain_the_pod_of_a_stuck_update_leaves_the_turn_to_the_one_that_works() {
+    let node = with_claim("ReadWriteOnce");
+    create(&node, "broken", |pod| pod["spec"]["containers"][0]["image"] = json!("missing/app"));
+    waits(&node, "broken", "ImagePullBackOff").await;
+    create(&node, "working", |_| {});
+    runs(&node, &["working"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_init_container_may_create_a_missing_secret_unless_another_pod_runs() {
+    let node = serving("ReadWriteOnce").await;
+    create(&node, "new", |pod| {
+        pod["spec"]["initContainers"] = json!([{"name": "init", "image": "app"}]);
+        pod["spec"]["containers"][0]["envFrom"] = json!([{"secretRef": {"name": "generated"}}]);
+    });
+    waits(&node, "new", "CreateContainerConfigError").await;
+    node.api.delete_pod("old", 1);
+    hands_over(&node, "init").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_that_has_waited_starts_with_current_files() {
+    let node = serving("ReadWriteOnce").await;
+    let set = |text: &str| node.api.put("/api/v1/namespaces/default/configmaps/c", json!({"data": {"key": text}}));
+    set("before");
+    create(&node, "new", |pod| {
+        pod["spec"]["volumes"].as_array_mut().unwrap().push(json!({"name": "c", "configMap": {"name": "c"}}));
+        let container = &mut pod["spec"]["containers"][0];
+        container["volumeMounts"].as_array_mut().unwrap().push(json!({"name": "c", "mountPath": "/c"}));
+        // The hook holds back the refresh that follows the start.
+        container["lifecycle"] = json!({"postStart": {"sleep": {"seconds": 600}}});
+    });
+    waits(&node, "new", turns::WAITING).await;
+    set("after");
+    node.api.delete_pod("old", 1);
+    hands_over(&node, "new").await;
+    let file = node.context.volumes.pods_dir.join("uid-new/volumes/kubernetes.io~configmap/c/key");
+    assert_eq!(std::fs::read_to_string(file).unwrap(), "after");
+}
+
+#[tokio::test(start_paused = true)]
 async fn images_are_pulled_once_and_a_waiting_pod_lets_backups_pause_the_other() {
     let node = serving("ReadWriteOnce").await;
     create(&node, "new", |pod| pod["spec"]["containers"][0]["imagePullPolicy"] = json!("Always"));
@@ -160,8 +207,9 @@ async fn images_are_pulled_once_and_a_waiting_pod_lets_backups_pause_the_other()
 #[tokio::test(start_paused = true)]
 async fn intended_sharing_is_not_held() {
     type Change = fn(&mut Value);
-    let changes: [(&str, Change); 4] = [
+    let changes: [(&str, Change); 5] = [
         ("ReadWriteMany", |_| {}),
+        ("ReadOnlyMany", |_| {}),
         ("ReadWriteOnce", |pod| pod["metadata"]["annotations"] = json!({})),
         ("ReadWriteOnce", |pod| pod["metadata"]["annotations"][turns::MARK] = json!("other")),
         ("ReadWriteOnce", |pod| pod["spec"]["containers"][0]["volumeMounts"][0]["readOnly"] = json!(true)),
