@@ -38,7 +38,8 @@ pub(crate) fn create(
     writable: &Path,
     owner: Option<u32>,
 ) -> RuntimeResult<Vec<Mount>> {
-    let paths: Vec<String> = paths(declared)?.into_iter().filter(|path| !is_provided(path, mounts)).collect();
+    let paths = paths(declared)?.into_iter().map(|path| link_target(rootfs, &path, mounts).unwrap_or(path));
+    let paths: Vec<String> = paths.filter(|path| !is_provided(path, mounts)).collect();
     let copies = most_copies(rootfs, &paths);
     if copies > MAX_COPIES {
         let message = format!("{copies} volumes of the image contain the same directory; the limit is {MAX_COPIES}");
@@ -80,6 +81,28 @@ pub fn enclosing<'a>(path: &'a str, mounts: &'a [Mount]) -> Option<(&'a Path, &'
     above.min_by_key(|(below, _)| below.components().count())
 }
 
+/// The place in a persistent volume to which links of the image lead `path`. A copy would be mounted there, and hide the volume.
+fn link_target(rootfs: &Path, path: &str, mounts: &[Mount]) -> Option<String> {
+    let is_linked = mounts.iter().any(|mount| mount.is_persistent)
+        && enclosing(path, mounts).is_none()
+        && has_link(rootfs, Path::new(path.trim_start_matches('/')));
+    if !is_linked {
+        return None;
+    }
+    let (_, target) = mount_point::create(&open_folder(rootfs).ok()?, Path::new(path), Kind::Folder).ok()?;
+    let target = target.to_str()?;
+    enclosing(target, mounts)?.1.is_persistent.then(|| target.to_owned())
+}
+
+/// Whether a part of the relative `path` is a symbolic link.
+fn has_link(root: &Path, path: &Path) -> bool {
+    let mut place = root.to_owned();
+    path.iter().any(|name| {
+        place.push(name);
+        place.is_symlink()
+    })
+}
+
 /// The largest number of `paths` that hold one folder of the image.
 fn most_copies(rootfs: &Path, paths: &[String]) -> usize {
     let real = |path: &String| {
@@ -96,6 +119,10 @@ fn most_copies(rootfs: &Path, paths: &[String]) -> usize {
 fn is_provided(path: &str, mounts: &[Mount]) -> bool {
     let Some((below, mount)) = enclosing(path, mounts) else { return false };
     if below.as_os_str().is_empty() {
+        return true;
+    }
+    // A reader must see what is written later, and only the container can tell where a link in its volume leads.
+    if mount.is_persistent && (mount.readonly || has_link(&mount.host_path, below)) {
         return true;
     }
     let folder = open_folder(&mount.host_path).and_then(|volume| resolve(&volume, below, libc::O_PATH));
@@ -232,6 +259,33 @@ mod tests {
         assert_eq!(fs::read(volumes[2].host_path.join("seed")).unwrap(), b"seed");
         let many: Vec<_> = (0..=MAX_VOLUMES).map(|number| number.to_string()).collect();
         assert!(create(&many).unwrap_err().to_string().contains("declares 65 volumes"));
+    }
+
+    #[test]
+    fn no_copy_hides_a_persistent_volume_from_a_reader_or_through_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = |path: &str| dir.path().join(path);
+        for folder in ["rootfs/elsewhere", "claim", "read/empty"] {
+            fs::create_dir_all(place(folder)).unwrap();
+        }
+        let links = [("/db", "rootfs/whole"), ("db/part", "rootfs/part"), ("elsewhere", "rootfs/own")];
+        for (target, link) in links.into_iter().chain([("/db/part", "claim/current")]) {
+            std::os::unix::fs::symlink(target, place(link)).unwrap();
+        }
+        let mount = |path: &str, source: &str, readonly| Mount {
+            container_path: path.into(),
+            host_path: place(source),
+            readonly,
+            is_persistent: true,
+            ..Mount::default()
+        };
+        let mounts = [mount("/db", "claim", false), mount("/read", "read", true)];
+        let declared = ["/whole", "/part", "/own", "/db/current", "/read/empty"].map(str::to_owned);
+        let volumes = create(&declared, &mounts, &place("rootfs"), &place("writable"), None).unwrap();
+        let paths: Vec<_> = volumes.iter().map(|volume| volume.container_path.as_str()).collect();
+        assert_eq!(paths, ["/own"]);
+        assert!(place("claim/part").is_dir());
+        assert!(!place("claim/db").exists());
     }
 
     #[test]
