@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use coracle_apimachinery::turns::ALLOW_OVERLAP;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde_json::Value;
@@ -119,7 +120,9 @@ pub(super) fn annotate(deployment: &Deployment, set: &mut ReplicaSet, next: i64)
 
 pub(super) fn copy_annotations(deployment: &Deployment, annotations: &mut BTreeMap<String, String>) -> bool {
     let own = [LAST_APPLIED, REVISION, REVISION_HISTORY, DESIRED_REPLICAS, MAX_REPLICAS, ROLLBACK_TO];
-    let mut changed = false;
+    // `kubectl rollout undo` copies the annotations back, and must not restore a permission that was withdrawn.
+    let is_withdrawn = deployment.metadata.annotations.as_ref().is_none_or(|all| !all.contains_key(ALLOW_OVERLAP));
+    let mut changed = is_withdrawn && annotations.remove(ALLOW_OVERLAP).is_some();
     for (key, value) in deployment.metadata.annotations.iter().flatten() {
         if !own.contains(&key.as_str()) && annotations.get(key) != Some(value) {
             annotations.insert(key.clone(), value.clone());

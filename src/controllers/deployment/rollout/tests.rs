@@ -131,6 +131,16 @@ fn old_pods_stop_when_the_new_one_lacks_only_its_turn() {
 }
 
 #[test]
+fn a_revision_forgets_an_overlap_that_is_no_longer_allowed() {
+    use coracle_apimachinery::turns::ALLOW_OVERLAP;
+    let mut current = set("current", "a", 1, 1, 1, 1);
+    for (annotations, expected) in [(json!({ALLOW_OVERLAP: "true"}), Some("true")), (json!({}), None)] {
+        assert!(annotate(&deployment(1, "a", json!({"metadata": {"annotations": annotations}})), &mut current, 1));
+        assert_eq!(annotation(&current, ALLOW_OVERLAP), expected);
+    }
+}
+
+#[test]
 fn recreate_waits_for_the_last_old_pod() {
     let wanted = deployment(2, "b", json!({"spec": {"strategy": {"type": "Recreate", "rollingUpdate": null}}}));
     let old = |size| set("old", "a", 1, size, 0, 2);
