@@ -10,6 +10,9 @@ use std::sync::Arc;
 
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
+use tokio::sync::watch;
+
+use crate::detours::Detours;
 
 /// `namespace/name`.
 pub type Key = (String, String);
@@ -46,10 +49,21 @@ pub struct Port {
 pub struct Slice {
     /// Name of the Service in the slice's namespace.
     pub service: String,
-    /// Ready endpoints: host name and addresses.
-    pub endpoints: Vec<(String, Vec<IpAddr>)>,
+    /// The addresses of its ready endpoints.
+    pub endpoints: Vec<Endpoint>,
     /// Ports.
     pub ports: Vec<Port>,
+}
+
+/// One address of a ready endpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Endpoint {
+    /// Its label below the name of the Service.
+    pub host: String,
+    /// The address in the EndpointSlice.
+    pub ip: IpAddr,
+    /// `nodeName`.
+    pub node: Option<Box<str>>,
 }
 
 /// What a name has for a query type.
@@ -132,6 +146,8 @@ pub struct Index {
     reverse: HashMap<IpAddr, OrdSet<String>>,
     /// Addresses of the responder.
     own: Vec<IpAddr>,
+    /// A stand-in has none.
+    pub(super) detours: Option<watch::Receiver<Detours>>,
 }
 
 impl Index {
@@ -189,9 +205,8 @@ impl Index {
             if slices.is_empty() {
                 self.slices.remove(&owner);
             }
-            for (host, ips) in old.iter().flat_map(|old| &old.endpoints) {
-                let name = self.endpoint_name(&owner, host);
-                ips.iter().for_each(|ip| self.forget_name(*ip, &name));
+            for Endpoint { host, ip, .. } in old.iter().flat_map(|old| &old.endpoints) {
+                self.forget_name(*ip, &self.endpoint_name(&owner, host));
             }
         }
         if let Some(slice) = slice {
@@ -199,11 +214,9 @@ impl Index {
             // The nodes behind the metrics port keep the reverse names that their network gives them.
             let is_nodes = key.0 == "kube-system"
                 && matches!(slice.ports[..], [Port { port: coracle_apimachinery::metrics::DNS_METRICS_PORT, .. }]);
-            for (host, ips) in slice.endpoints.iter().filter(|_| !is_nodes) {
+            for Endpoint { host, ip, .. } in slice.endpoints.iter().filter(|_| !is_nodes) {
                 let name = self.endpoint_name(&owner, host);
-                for ip in ips {
-                    self.reverse.entry(*ip).or_default().insert(name.clone());
-                }
+                self.reverse.entry(*ip).or_default().insert(name);
             }
             self.slice_owner.insert(key.clone(), owner.clone());
             self.slices.entry(owner).or_default().insert(key.1.clone(), Arc::new(slice));
@@ -234,8 +247,20 @@ impl Index {
     }
 
     /// The addresses of a node.
-    pub fn node(&self, name: &str) -> Option<&[IpAddr]> {
-        self.nodes.get(name).map(Vec::as_slice)
+    pub fn node(&self, name: &str) -> Option<Vec<IpAddr>> {
+        Some(self.nodes.get(name)?.iter().map(|ip| self.unambiguous(name, *ip)).collect())
+    }
+
+    /// A name must not lead to another machine that has the same address as the node, so it leads to the node's detour.
+    fn unambiguous(&self, node: &str, ip: IpAddr) -> IpAddr {
+        match self.detours.as_ref().map(watch::Receiver::borrow) {
+            Some(detours) if detours.is_ambiguous(node, ip) => detours.resolve(node, ip),
+            _ => ip,
+        }
+    }
+
+    fn address_of(&self, endpoint: &Endpoint) -> IpAddr {
+        endpoint.node.as_deref().map_or(endpoint.ip, |node| self.unambiguous(node, endpoint.ip))
     }
 
     /// The node that has an address.
@@ -324,7 +349,8 @@ impl Index {
             return if target.parse::<IpAddr>().is_ok() { Answer::NoName } else { Answer::Alias(target.clone()) };
         }
         let headless = self.slices_of(&key).filter(|_| found.ips.is_empty());
-        let mut ips = headless.flat_map(|slice| &slice.endpoints).flat_map(|(_, ips)| ips).chain(&found.ips).peekable();
+        let ips = headless.flat_map(|slice| &slice.endpoints).map(|endpoint| self.address_of(endpoint));
+        let mut ips = ips.chain(found.ips.iter().copied()).peekable();
         match kind {
             // A headless Service without any endpoint has no name, as with CoreDNS.
             _ if ips.peek().is_none() => Answer::NoName,
@@ -345,8 +371,8 @@ impl Index {
         let slices = self.slices_of(&key);
         let mut ips = slices
             .flat_map(|slice| &slice.endpoints)
-            .filter(|(name, _)| name == host)
-            .flat_map(|(_, ips)| ips)
+            .filter(|endpoint| endpoint.host == host)
+            .map(|endpoint| self.address_of(endpoint))
             .peekable();
         if ips.peek().is_none() {
             return Answer::NoName;
@@ -390,10 +416,10 @@ impl Index {
         for slice in self.slices_of(key) {
             let ports: Vec<u16> = slice.ports.iter().filter(|port| wanted(port)).map(|port| port.port).collect();
             let is_wanted = |host: &str| !ports.is_empty() && only.is_none_or(|only| only == host);
-            for (host, ips) in slice.endpoints.iter().filter(|(host, _)| is_wanted(host)) {
-                let target = targets.entry(self.endpoint_name(key, host)).or_default();
+            for endpoint in slice.endpoints.iter().filter(|endpoint| is_wanted(&endpoint.host)) {
+                let target = targets.entry(self.endpoint_name(key, &endpoint.host)).or_default();
                 target.0.extend(ports.iter().take(room));
-                target.1.extend(ips);
+                target.1.insert(self.address_of(endpoint));
                 room = room.saturating_sub(ports.len());
                 if room == 0 {
                     return targets;
@@ -411,8 +437,8 @@ fn addresses(ips: &[IpAddr], kind: Kind) -> Answer {
     Answer::Data(ips.iter().filter(|ip| kind.wants(**ip)).map(|ip| Data::Address(*ip)).collect())
 }
 
-fn distinct_addresses<'a>(ips: impl Iterator<Item = &'a IpAddr>, kind: Kind) -> Answer {
-    let ips: OrdSet<IpAddr> = ips.filter(|ip| kind.wants(**ip)).take(MAX_RECORDS).copied().gather();
+fn distinct_addresses(ips: impl Iterator<Item = IpAddr>, kind: Kind) -> Answer {
+    let ips: OrdSet<IpAddr> = ips.filter(|ip| kind.wants(*ip)).take(MAX_RECORDS).gather();
     addresses(&Vec::from_iter(ips), kind)
 }
 
@@ -528,11 +554,31 @@ mod tests {
         assert_eq!(query(&index, target, Kind::Srv), Answer::Data(vec![server]));
         assert_eq!(query(&index, "fd42-1--0.db.n.svc.cluster.local", Kind::Aaaa), ips(&["fd42:1::"]));
         index.set_service(&key("bare"), Some(Service::default()));
-        let endpoints = vec![("a".to_owned(), vec![addresses[0]])];
+        let endpoints = vec![Endpoint { host: "a".to_owned(), ip: addresses[0], node: None }];
         index.set_slice(&key("bare-1"), Some(Slice { service: "bare".into(), endpoints, ports: Vec::new() }));
         assert_eq!(query(&index, "bare.n.svc.cluster.local", Kind::Srv), ips(&[]));
         index.set_service(&key("ip"), Some(Service { external_name: Some("192.0.2.1".into()), ..Service::default() }));
         assert_eq!(query(&index, "ip.n.svc.cluster.local", Kind::A), Answer::NoName);
+    }
+
+    #[test]
+    fn no_name_leads_to_an_address_that_another_machine_may_have() {
+        let mut index = index();
+        let slice = r#"{"metadata":{"labels":{"kubernetes.io/service-name":"db"}},"ports":[{"name":"sql","port":5432}],
+            "endpoints":[{"addresses":["192.168.1.10"],"nodeName":"here"},
+            {"addresses":["192.168.1.10"],"nodeName":"twin","hostname":"far"},
+            {"addresses":["198.51.100.1"],"nodeName":"vps"},{"addresses":["10.42.1.7"],"nodeName":"twin"}]}"#;
+        index.set_slice(&key("db-x"), Slice::parse(slice.as_bytes()).unwrap());
+        index.set_node("home", vec!["192.168.1.11".parse().unwrap()]);
+        let (detours, receiver) = watch::channel(crate::detours::tests::relayed());
+        index.detours = Some(receiver);
+        let all = ips(&["10.42.1.1", "10.42.1.7", "192.168.1.10", "198.51.100.1"]);
+        assert_eq!(query(&index, "db.n.svc.cluster.local", Kind::A), all);
+        assert_eq!(query(&index, "_sql._tcp.db.n.svc.cluster.local", Kind::A), all);
+        assert_eq!(query(&index, "far.db.n.svc.cluster.local", Kind::A), ips(&["10.42.1.1"]));
+        assert_eq!(index.node("home"), Some(vec!["10.42.2.1".parse().unwrap()]));
+        detours.send_replace(Detours::default());
+        assert_eq!(query(&index, "far.db.n.svc.cluster.local", Kind::A), ips(&["192.168.1.10"]));
     }
 
     #[test]
@@ -554,7 +600,9 @@ mod tests {
             let mut index = index();
             index.set_service(&key("wide"), Some(Service::parse(br#"{"spec":{"clusterIP":"None"}}"#).unwrap()));
             let ports = (1..=ports).map(|port| Port { name: String::new(), protocol: "tcp".into(), port }).collect();
-            let endpoints = (0..endpoints).map(|n| (format!("h{n}"), vec![Ipv4Addr::from_bits(n).into()])).collect();
+            let endpoints = (0..endpoints)
+                .map(|n| Endpoint { host: format!("h{n}"), ip: Ipv4Addr::from_bits(n).into(), node: None })
+                .collect();
             index.set_slice(&key("wide-1"), Some(Slice { service: "wide".into(), endpoints, ports }));
             let labels = ["wide", "n", "svc", "cluster", "local"].map(str::to_owned);
             let Answer::Data(data) = index.lookup(&labels, kind) else { panic!("no data") };

@@ -67,6 +67,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::detours::Detours;
 use crate::nodes::Node;
 use crate::recall::{self, Collection};
 pub use coracle_common::dns::wire::PORT;
@@ -141,6 +142,7 @@ pub(crate) struct Objects {
     pub recalled: OrdSet<Source>,
     /// Cancelled when the copies on disk are current, after shutdown.
     pub recorded: CancellationToken,
+    pub detours: watch::Receiver<Detours>,
 }
 
 /// The running responder.
@@ -163,9 +165,10 @@ pub(crate) fn start(
     findings: Findings,
     shutdown: &CancellationToken,
 ) -> Responder {
-    let Objects { client, events, recalled, recorded } = objects;
+    let Objects { client, events, recalled, recorded, detours } = objects;
     let updater = Updater::new(&settings, Some(client));
     let shared = updater.shared.clone();
+    shared.index.write().detours = Some(detours);
     let clients = shared.clients.clone();
     *metrics::RESPONDER.lock() = Arc::downgrade(&shared);
     let (progress, loaded) = watch::channel(updater.loaded(&recalled));

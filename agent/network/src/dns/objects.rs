@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::Deserialize;
 
-use super::index::{Port, Service, Slice};
+use super::index::{Endpoint, Port, Service, Slice};
 
 /// The host name that an endpoint without one gets.
 fn dashed(ip: IpAddr) -> String {
@@ -62,6 +62,8 @@ struct RawMeta {
 struct RawEndpoint {
     addresses: Vec<String>,
     hostname: Option<String>,
+    #[serde(rename = "nodeName")]
+    node: Option<Box<str>>,
     conditions: Option<RawConditions>,
 }
 
@@ -108,7 +110,11 @@ impl Slice {
             let ready = raw.conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
             let host = raw.hostname.filter(|name| !name.is_empty()).map(|name| name.to_ascii_lowercase());
             let ips = raw.addresses.iter().filter(|_| ready).filter_map(|text| text.parse().ok());
-            endpoints.extend(ips.map(|ip| (host.clone().unwrap_or_else(|| dashed(ip)), vec![ip])));
+            endpoints.extend(ips.map(|ip| Endpoint {
+                host: host.clone().unwrap_or_else(|| dashed(ip)),
+                ip,
+                node: raw.node.clone(),
+            }));
         }
         Ok(Some(Self { service, endpoints, ports: ports(raw.ports) }))
     }

@@ -76,7 +76,13 @@ impl Machine {
         crate::teardown::remember(&self.config).unwrap();
         let ((events, receiver), shutdown) = (mpsc::unbounded_channel(), CancellationToken::new());
         let (client, _) = coracle_apimachinery::client::testing::scripted(Vec::new());
-        let objects = Objects { client, events: receiver, recalled: [].into(), recorded: shutdown.clone() };
+        let objects = Objects {
+            client,
+            events: receiver,
+            recalled: [].into(),
+            recorded: shutdown.clone(),
+            detours: tokio::sync::watch::Sender::default().subscribe(),
+        };
         let responder =
             start(Settings::of(&self.config), &[self.address.port()], objects, Findings::default(), &shutdown);
         Agent { responder, events, has_pods: watch::Sender::new(true), shutdown }

@@ -8,7 +8,7 @@ use hickory_proto::rr::{Record, RecordType};
 
 use super::answer;
 use super::config::Config;
-use super::index::{Index, Port, Service, Slice};
+use super::index::{Endpoint, Index, Port, Service, Slice};
 use super::upstream::Servers;
 
 pub fn record(text: &str) -> Record {
@@ -36,7 +36,8 @@ pub fn index() -> Index {
         index.set_service(&key(name), Some(Service { external_name: Some(target.into()), ..Service::default() }));
     }
     index.set_service(&key("many"), Some(Service::default()));
-    let endpoints = (0..100).map(|n| (format!("h{n}"), vec![IpAddr::from([10, 42, 0, n])])).collect();
+    let endpoints =
+        (0..100).map(|n| Endpoint { host: format!("h{n}"), ip: IpAddr::from([10, 42, 0, n]), node: None }).collect();
     index.set_slice(&key("many-1"), Some(Slice { service: "many".into(), endpoints, ports: Vec::new() }));
     index
 }

@@ -78,7 +78,7 @@ pub fn answer_node(response: &mut Message, question: &Query, labels: &[String], 
     }
     // Whoever joins a node chooses its name: it must not replace a Service.
     let ips = index.node(&labels.join(".")).filter(|_| !index.is_ours(labels));
-    ips.map(|ips| add_addresses(response, question, ips, NODE_TTL)).is_some()
+    ips.map(|ips| add_addresses(response, question, &ips, NODE_TTL)).is_some()
 }
 
 /// Adds those of `ips` that have the question's type.

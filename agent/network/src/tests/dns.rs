@@ -42,7 +42,13 @@ fn names_are_answered_on_the_cluster_address_by_datagram_and_stream() {
                 let _host =
                     (UdpSocket::bind("0.0.0.0:53").unwrap(), std::net::TcpListener::bind("0.0.0.0:53").unwrap());
                 let (client, _) = coracle_apimachinery::client::testing::scripted(Vec::new());
-                let objects = crate::dns::Objects { client, events, recalled: [].into(), recorded: shutdown.clone() };
+                let objects = crate::dns::Objects {
+                    client,
+                    events,
+                    recalled: [].into(),
+                    recorded: shutdown.clone(),
+                    detours: tokio::sync::watch::Sender::default().subscribe(),
+                };
                 crate::dns::start(settings, &[crate::dns::LISTEN_PORT], objects, Default::default(), &shutdown);
                 std::future::pending::<()>().await;
             });
