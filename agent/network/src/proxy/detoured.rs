@@ -1,10 +1,12 @@
 //! The rules for pods that connect to the address of a node that has a [detour](crate::detours). Pure.
 //!
 //! Such a connection names no node, and the pod may mean a device of its own network. Only the ports that the cluster is known to
-//! serve are therefore diverted, and within a subnet of this machine only the metrics ports.
+//! serve are therefore diverted, and within a subnet of this machine only the metrics ports. Those of an address that several
+//! nodes have are refused, because a scraper would record the response under the name of each.
 
 use std::net::IpAddr;
 
+use coracle_apimachinery::address::is_private;
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::metrics::{DNS_METRICS_PORT, KUBELET_PORT};
 
@@ -71,12 +73,20 @@ impl HostEndpoints {
         found
     }
 
-    /// The elements of [`Map::Detours`] and [`Map::DetouredNodes`].
+    /// The elements of [`Map::Detours`] and [`Map::DetouredNodes`], and the refused ports in [`Map::NoEndpoints`].
     pub fn elements(&self, detours: &Detours, machine: &Machine) -> OrdMap<ElementKey, ElementData> {
         let mut elements = OrdMap::new();
         let mut overlays = OrdMap::new();
-        for detour in detours.by_node.values().flatten().filter(|detour| !detours.shared.contains(&detour.address)) {
-            let metrics = [KUBELET_PORT, DNS_METRICS_PORT];
+        let metrics = [KUBELET_PORT, DNS_METRICS_PORT];
+        for detour in detours.by_node.values().flatten() {
+            let ip = detour.address;
+            if detours.shared.contains(&ip) {
+                // The pods of a DaemonSet mean their own node by its address.
+                if is_private(ip) && !detours.own.iter().any(|own| own.address == ip) {
+                    elements.extend(metrics.map(|port| (refusal_key(ip, port), ElementData::None)));
+                }
+                continue;
+            }
             elements.extend(metrics.map(|port| element(detour.address, (Protocol::Tcp, port), detour.overlay)));
             if !machine.shadowed.contains(&detour.address) {
                 elements.insert(node_key(detour.address), ElementData::None);
@@ -98,6 +108,10 @@ impl HostEndpoints {
 
 fn node_key(ip: IpAddr) -> ElementKey {
     (Family::of(ip), Map::DetouredNodes, octets(ip))
+}
+
+fn refusal_key(ip: IpAddr, port: u16) -> ElementKey {
+    (Family::of(ip), Map::NoEndpoints, address_key(ip, Protocol::Tcp, port))
 }
 
 fn element(from: IpAddr, (protocol, port): Port, to: IpAddr) -> (ElementKey, ElementData) {
@@ -193,6 +207,21 @@ mod tests {
         assert!(!diverts(&mut plan, "192.168.1.10", kubelet, "10.42.1.1"));
         plan.set_slice(&key(), None);
         assert!(!diverts(&mut plan, "172.16.0.2", PORT, "10.42.3.1"));
+    }
+
+    #[test]
+    fn a_scrape_is_refused_at_an_address_of_several_other_nodes() {
+        let mut plan = plan_on_all_nodes();
+        let mut detours = relayed();
+        detours.shared.insert(ip("192.168.1.11"));
+        plan.set_detours(detours);
+        plan.take();
+        let elements = plan.everything().new.elements;
+        for (address, is_refused) in [("192.168.1.11", true), ("192.168.1.10", false), ("172.16.0.2", false)] {
+            for port in [KUBELET_PORT, DNS_METRICS_PORT] {
+                assert_eq!(elements.contains_key(&refusal_key(ip(address), port)), is_refused, "{address}:{port}");
+            }
+        }
     }
 
     #[test]
