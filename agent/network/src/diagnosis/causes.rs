@@ -153,11 +153,11 @@ impl Setup {
         if let Some(commands) = self.backend.port().filter(|_| is_silent && !is_relayed).and_then(closed) {
             return Some(blocked(target, &what, &commands));
         }
-        let path = if is_relayed && problem.code != Code::OverlayUdp {
-            format!(
-                "check the connection of both nodes to the server that relays their traffic; if it stalls on large \
-                 packets, its path MTU is too low: {PATH_MTU_REMEDY}"
-            )
+        let check_relay = "check the connection of both nodes to the server that relays their traffic";
+        let path = if is_relayed && is_silent {
+            format!("{check_relay}, which pauses while Coracle is stopped on either node")
+        } else if is_relayed && problem.code == Code::OverlayMtu {
+            format!("{check_relay}; if it stalls on large packets, its path MTU is too low: {PATH_MTU_REMEDY}")
         } else if is_silent && self.backend == OverlayBackend::WireguardNative {
             WIREGUARD_REMEDY.to_owned()
         } else {
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn the_remedy_for_a_relayed_node_names_the_server_and_the_mtu() {
+    fn the_remedy_for_a_relayed_node_names_the_server_and_only_for_lost_large_packets_the_mtu() {
         let folder = tempfile::tempdir().unwrap();
         publish_relayed(folder.path(), &OrdSet::from(["home".to_owned()]));
         let relayed = relayed_nodes(folder.path());
@@ -234,7 +234,7 @@ mod tests {
                 let failure = setup(backend).explain_peer(&peer, answers, &relayed).unwrap();
                 assert_eq!(failure.code.known(), Some(code));
                 assert!(failure.remedy.contains("the server that relays"), "{failure:?}");
-                assert!(failure.remedy.ends_with(PATH_MTU_REMEDY), "{failure:?}");
+                assert_eq!(failure.remedy.ends_with(PATH_MTU_REMEDY), answers.small, "{failure:?}");
                 assert!(!failure.remedy.contains("UDP"), "{failure:?}");
             }
             let direct = setup(backend).explain_peer(&peer, small, &OrdSet::new()).unwrap();
