@@ -74,6 +74,22 @@ pub struct Relay {
     warned: Mutex<Option<Instant>>,
 }
 
+/// Removes an exchange from the pending ones when a request for it ends or is cancelled.
+struct Pending<'a> {
+    relay: &'a Relay,
+    key: Key,
+    response: Arc<OnceCell<Option<Message>>>,
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        let mut pending = self.relay.pending.lock();
+        if pending.get(&self.key).is_some_and(|response| Arc::ptr_eq(response, &self.response)) {
+            pending.remove(&self.key);
+        }
+    }
+}
+
 /// The host's file, as it was last read.
 #[derive(Debug)]
 pub(super) struct Host {
@@ -106,17 +122,16 @@ impl Relay {
     /// The response from upstream; `None` when no server responds.
     pub async fn query(&self, request: &Request) -> Option<Message> {
         let key = request.key();
-        let shared = self.pending.lock().entry(key.clone()).or_default().clone();
+        let response = self.pending.lock().entry(key.clone()).or_default().clone();
+        let pending = Pending { relay: self, key, response };
         let fetch = || async {
-            let response = self.try_servers(request).await;
-            let message = response.map(|response| match request.cache {
-                Some(lifetimes) => self.cache.lock().insert(key.clone(), response, lifetimes, Instant::now()),
+            let response = self.try_servers(request).await?;
+            Some(match request.cache {
+                Some(lifetimes) => self.cache.lock().insert(request.key(), response, lifetimes, Instant::now()),
                 None => response.message,
-            });
-            self.pending.lock().remove(&key);
-            message
+            })
         };
-        shared.get_or_init(fetch).await.clone()
+        pending.response.get_or_init(fetch).await.clone()
     }
 
     async fn try_servers(&self, request: &Request) -> Option<Response> {
@@ -290,6 +305,17 @@ mod tests {
         let validating = Request { dnssec_ok: true, checking_disabled: true, ..lower };
         assert!(relay.cached(&validating).is_none());
         assert_eq!(first_address(&relay, validating).await, "192.0.2.11");
+        assert!(relay.pending.lock().is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_request_leaves_no_exchange_pending() {
+        let server = FakeServer::start(|_, _| None);
+        let (relay, request) = (relay(), requests(&[&server], "")("a.test."));
+        let mut query = Box::pin(relay.query(&request));
+        assert!(futures::FutureExt::now_or_never(&mut query).is_none());
+        assert_eq!(relay.pending.lock().len(), 1);
+        drop(query);
         assert!(relay.pending.lock().is_empty());
     }
 

@@ -20,6 +20,8 @@ use super::zone::TTL;
 
 /// The search of a pod continues after this time. It allows for one lost packet, and is below the 5 s after which resolvers give up.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(3500);
+/// A search domain that is silent for this time counts as capturing the name, because only the pod would wait for it.
+const CAPTURE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The labels below the cluster's domain that hold its Services and pods.
 const SUBZONES: [&str; 2] = ["svc", "pod"];
 
@@ -50,7 +52,7 @@ impl Search {
 
     /// The records that end the search; `None` lets it continue.
     pub(super) async fn answers(self, shared: &Shared) -> Option<Vec<Record>> {
-        if !self.is_captured(shared).await {
+        if !tokio::time::timeout(CAPTURE_TIMEOUT, self.is_captured(shared)).await.unwrap_or(true) {
             return None;
         }
         let wanted = self.question.query_type;
@@ -108,7 +110,6 @@ fn has_data(response: &Message, kind: RecordType) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
     use std::sync::atomic::Ordering;
 
     use hickory_proto::rr::RecordType::{A, AAAA, TXT};
@@ -137,13 +138,14 @@ mod tests {
                 response
             }
             name if name.ends_with(".home.test.") && question.query_type == A => with_address(query, WILDCARD),
+            name if name.ends_with(".silent.test.") => return None,
             name if name.ends_with(".signed.test.") => empty(ResponseCode::NoError),
             _ => empty(ResponseCode::NXDomain),
         })
     }
 
     struct Pod {
-        shared: Arc<Shared>,
+        shared: Shared,
         server: FakeServer,
         host: &'static str,
         _file: tempfile::NamedTempFile,
@@ -153,7 +155,7 @@ mod tests {
         fn on(host: &'static str) -> Self {
             let (server, file) = (FakeServer::start(upstream), tempfile::NamedTempFile::new().unwrap());
             std::fs::write(&file, host).unwrap();
-            let shared = Arc::new(Shared::new(index(), Relay::new(file.path().to_owned(), Vec::new())));
+            let shared = Shared::new(index(), Relay::new(file.path().to_owned(), Vec::new()));
             let directives = format!("forward . {}\nhosts {{\n 192.0.2.3 fixed.test\n}}", server.address);
             *shared.config.write() = config(&[("a.override", &directives)]).0;
             shared.ready.store(true, Ordering::Release);
@@ -229,6 +231,7 @@ mod tests {
             ("search home.test\noptions ndots:3", false),
             ("search home.test\noptions ndots:2", true),
             ("search signed.test", true),
+            ("search silent.test", true),
         ] {
             let pod = Pod::on(host);
             let response = pod.query("www.example.test.cluster.local.", A).await;

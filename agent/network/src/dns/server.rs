@@ -49,7 +49,7 @@ pub(super) struct Waiting {
     client: Client,
     resolution: Resolution,
     work: Work,
-    permit: Turn,
+    _permit: Turn,
 }
 
 /// What a query waits for.
@@ -89,7 +89,7 @@ impl Shared {
         let Some(mut resolution) = self.decide(&query) else { return Progress::Done(None) };
         if let Some(work) = self.upstream_work(&mut resolution) {
             if let Some(permit) = self.relayed.try_enter(self.clients.owner(peer.ip())) {
-                return Progress::Waiting(Box::new(Waiting { client, resolution, work, permit }));
+                return Progress::Waiting(Box::new(Waiting { client, resolution, work, _permit: permit }));
             }
             metrics::REJECTS.add(&[]);
             resolution.fail(ResponseCode::ServFail);
@@ -97,23 +97,17 @@ impl Shared {
         Progress::Done(client.response(resolution))
     }
 
-    pub(super) async fn complete(self: &Arc<Self>, waiting: Box<Waiting>) -> Option<Vec<u8>> {
-        let Waiting { client, mut resolution, work, permit } = *waiting;
-        match work {
+    pub(super) async fn complete(&self, mut waiting: Box<Waiting>) -> Option<Vec<u8>> {
+        let resolution = &mut waiting.resolution;
+        match waiting.work {
             Work::Relay(request) => resolution.add_upstream(Box::pin(self.relay.query(&request)).await),
             Work::Search(search) => {
-                // The task outlives the timeout, because an exchange that is dropped would stay among the relay's pending ones.
-                let shared = self.clone();
-                let task = coracle_tasks::spawn(async move {
-                    let _permit = permit;
-                    search.answers(&shared).await
-                });
-                if let Ok(Ok(Some(answers))) = tokio::time::timeout(search::TIMEOUT, task).await {
+                if let Ok(Some(answers)) = tokio::time::timeout(search::TIMEOUT, Box::pin(search.answers(self))).await {
                     resolution.replace_denial(answers);
                 }
             }
         }
-        client.response(resolution)
+        waiting.client.response(waiting.resolution)
     }
 
     /// Resolves a name for a [`Search`], which holds a permit.
