@@ -320,6 +320,9 @@ impl Worker {
                 self.end_stranded_connections();
                 #[cfg(test)]
                 self.barriers.drain(..).for_each(|barrier| drop(barrier.send(self.refused.clone())));
+            } else if self.listed.slices_once && !self.awaits_detours {
+                // The ingress proxy has its own copy of the Services, and must not wait for a list that needs a server.
+                self.report_detoured();
             }
         }
     }
@@ -401,6 +404,13 @@ impl Worker {
         if let Some(overlay) = self.overlay.as_ref().filter(|_| ips != self.added_ips) {
             self.added_ips.clone_from(&ips);
             overlay.send(overlay::Input::AddedServiceIps(ips));
+        }
+    }
+
+    fn report_detoured(&self) {
+        let detoured = Some(self.plan.detoured_services());
+        if detoured != *self.detoured.borrow() {
+            self.detoured.send_replace(detoured);
         }
     }
 
@@ -614,10 +624,7 @@ impl Worker {
         let mut diff = self.plan.take();
         self.report_withheld();
         self.report_added_ips();
-        let detoured = Some(self.plan.detoured_services());
-        if detoured != *self.detoured.borrow() {
-            self.detoured.send_replace(detoured);
-        }
+        self.report_detoured();
         if self.built && diff.is_empty() && diff.datagrams.is_empty() {
             return;
         }

@@ -9,6 +9,21 @@ use super::*;
 use crate::netlink::Socket;
 
 #[test]
+fn the_ingress_proxy_gets_its_endpoints_without_a_list_of_services() {
+    if !is_root() {
+        return;
+    }
+    let (node, directory) = (Space::new(), tempfile::tempdir().unwrap());
+    let config = config("0000001f", "me", directory.path());
+    let proxy = node.run(move || proxy::start(&config, Default::default(), Box::new(|| ())).unwrap());
+    let (sender, services) = tokio::sync::watch::channel(None);
+    proxy.send(Input::Detoured(sender));
+    proxy.send(Input::Slice(Event::Synced));
+    proxy.send(Input::DetoursKnown);
+    until("the endpoints are reported", || services.borrow().is_some());
+}
+
+#[test]
 fn a_restart_adopts_the_tables_and_drops_no_connection() {
     if !is_root() {
         return;
