@@ -31,18 +31,19 @@ fn write(link: &PodLink) -> Result<(), NetlinkError> {
     let is_ipv4 = |range: &&IpNet| range.addr().is_ipv4();
     let Some(subnet) = link.subnets.iter().find(is_ipv4) else { return Ok(()) };
     let mut rule = vec![Expr::NextHopV4(0), Expr::NotEqual(0, octets(gateway::address(*subnet)))];
-    let mut through_subnet = within(Address::Destination, *subnet, true);
-    through_subnet[0] = Expr::NextHopV4(0);
-    rule.extend(through_subnet);
     rule.extend([Expr::OutName(0), Expr::Equal(0, format!("{POD_LINK}\0").into_bytes())]);
     for range in link.cluster_cidrs.iter().chain(&link.service_cidrs).chain([subnet]).filter(is_ipv4) {
         rule.extend(within(Address::Destination, *range, false));
     }
-    rule.push(Expr::Drop);
     let mut transaction = Transaction::new(TABLE);
     transaction.add_table(Family::Ip, 0);
     transaction.add_chain(Family::Ip, CHAIN, Some(Hook { kind: "filter", number: NF_POSTROUTING, priority: 0 }));
     transaction.flush_chain(Family::Ip, CHAIN);
-    transaction.add_rule(Family::Ip, CHAIN, &rule);
+    // With `onlink`, the next hop can also be a pod of another node.
+    for pods in link.cluster_cidrs.iter().chain([subnet]).filter(is_ipv4) {
+        let mut through_pod = within(Address::Destination, *pods, true);
+        through_pod[0] = Expr::NextHopV4(0);
+        transaction.add_rule(Family::Ip, CHAIN, &[through_pod, rule.clone(), vec![Expr::Drop]].concat());
+    }
     transaction.commit(&mut Socket::netfilter()?)
 }

@@ -229,8 +229,11 @@ fn no_packet_of_a_route_through_another_pod_leaves_a_pod_that_can_change_its_rou
     // Without the agent, no scan can be what stops the packets.
     world.stop();
     pod.command("ip rule add table 7 priority 7");
-    for route in ["192.0.2.0/24", "default table 7", "128.0.0.0/1"] {
-        pod.command(&format!("ip route add {route} via {router}"));
+    let (near, far) = (router.to_string(), "10.42.9.9 dev eth0 onlink".to_owned());
+    for (route, via) in
+        [("192.0.2.0/24", &near), ("default table 7", &near), ("128.0.0.0/1", &near), ("192.0.2.0/25", &far)]
+    {
+        pod.command(&format!("ip route add {route} via {via}"));
         let sent = pod.run(|| std::net::UdpSocket::bind("0.0.0.0:0").unwrap().send_to(&[0], at(CLIENT, 9)));
         assert_eq!(sent.unwrap_err().kind(), std::io::ErrorKind::PermissionDenied, "{route}");
         sees(&pod, &at(router, 8080), &ips[0].to_string());
