@@ -47,15 +47,16 @@ pub fn public_part(secret: &Value) -> Value {
 
 /// Removes from an object what no proxy reads and what may hold a credential.
 pub fn drop_unread(kind: Kind, object: &mut Value) {
-    if (KINDS.contains(&kind) || kind.is_traefik() || kind == Kind::TlsRoute)
+    // Routes read other annotations of these two. Every node can read Services anyway.
+    if !matches!(kind, Kind::Service | Kind::IngressClass)
         && let Some(all) = object.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut)
     {
         annotations::drop_unread(all);
     }
-    if kind.current() == Kind::Middleware
-        && let Some(spec) = object.get_mut("spec")
-    {
-        credentials::drop_unknown_types(spec);
+    match (kind.current(), object.get_mut("spec")) {
+        (Kind::Middleware, Some(spec)) => credentials::drop_unknown_types(spec),
+        (Kind::IngressRoute | Kind::TraefikService, Some(spec)) => credentials::drop_health_checks(spec),
+        _ => {}
     }
 }
 

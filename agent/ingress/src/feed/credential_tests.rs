@@ -179,6 +179,24 @@ fn no_node_gets_a_value_that_routes_do_not_read() {
 }
 
 #[test]
+fn no_node_gets_the_headers_of_a_health_check_or_the_annotations_of_other_tools() {
+    let services = json!([{"name": "api", "port": 80, "healthCheck": {"headers": {"Authorization": TOKEN}}}]);
+    let annotated = json!({"metadata": {"annotations": {"collectord.io/splunk-token": TOKEN}}});
+    for (kind, name, object) in [
+        (Kind::IngressRoute, "other", json!({"spec": {"routes": [{"match": "Host(`a.test`)", "services": services}]}})),
+        (Kind::TraefikService, "other", json!({"spec": {"weighted": {"services": services}}})),
+        (Kind::Gateway, "other", annotated.clone()),
+        (Kind::Namespace, "/other", annotated),
+    ] {
+        let mut objects = with_annotations(&[]);
+        add(&mut objects, kind, name, object);
+        let whole = text(&objects);
+        assert!(whole.contains(r#""name":"other""#), "{whole}");
+        assert!(!whole.contains(TOKEN), "{whole}");
+    }
+}
+
+#[test]
 fn the_credentials_of_a_closed_route_go_to_no_agent() {
     for objects in [
         with_annotations(&[("auth-url", "http://ann:4711@login/auth")]),
@@ -197,8 +215,16 @@ fn the_credentials_of_a_closed_route_go_to_no_agent() {
 
 #[test]
 fn a_withheld_guard_does_not_open_a_stream() {
-    let objects = with_middleware(Kind::Middleware, &json!({"forwardAuth": {"address": "http://login/?key=4711"}}));
-    let objects = annotate(objects, "nginx.ingress.kubernetes.io/ssl-passthrough", "true");
-    let table = table(&public_text(&objects));
-    assert_eq!(table.ports[&443].sites.iter().flat_map(|site| &site.streams).count(), 0);
+    for (spec, streams) in [
+        (json!({"forwardAuth": {"address": "http://login/?key=4711"}}), 0),
+        (json!({"headers": {"customRequestHeaders": {"X-Key": TOKEN}, "allowedHosts": ["a.test"]}}), 0),
+        (json!({"headers": {"allowedHost": ["a.test"]}}), 0),
+        (json!({"headers": {"customRequestHeaders": {"X-Key": TOKEN}}}), 1),
+    ] {
+        let objects = with_middleware(Kind::Middleware, &spec);
+        let objects = annotate(objects, "nginx.ingress.kubernetes.io/ssl-passthrough", "true");
+        for feed in [text(&objects), public_text(&objects)] {
+            assert_eq!(table(&feed).ports[&443].sites.iter().flat_map(|site| &site.streams).count(), streams, "{feed}");
+        }
+    }
 }

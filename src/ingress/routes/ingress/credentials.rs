@@ -13,6 +13,8 @@ use crate::withheld::{SUBSTITUTE_TEXT, is_secret_header};
 
 /// An annotation of ingress-nginx, without its prefix, that closes an Ingress unless it is a public part.
 pub(super) const CLOSING_ANNOTATION: &str = "auth-withheld";
+/// The field of a Middleware's public part that says whether the whole may refuse requests.
+pub(super) const GUARD_FIELD: &str = "isGuard";
 /// The words in the paths of common authentication servers. Any other one may be a token.
 const PUBLIC_WORDS: &str = "api auth authz check forward goauthentik io nginx oauth oauth2 outpost request traefik v1 v2 validate \
     verify";
@@ -105,24 +107,39 @@ pub(crate) fn drop_unknown_types(spec: &mut Value) {
     }
 }
 
+/// Empties each `healthCheck` of an IngressRoute or a TraefikService. It can have headers, and only its presence is read.
+pub(crate) fn drop_health_checks(spec: &mut Value) {
+    match spec {
+        Value::Array(items) => items.iter_mut().for_each(drop_health_checks),
+        Value::Object(fields) => {
+            if let Some(Value::Object(check)) = fields.get_mut("healthCheck") {
+                check.clear();
+            }
+            fields.values_mut().for_each(drop_health_checks);
+        }
+        _ => {}
+    }
+}
+
 /// `None` if all options are public. Otherwise the result has an unknown field, which closes a route.
 fn public_options(kind: &str, value: &Value) -> Option<Value> {
     let mut reader = Reader::default();
     let options = Options::decode(kind, value, &mut reader)?;
     let is_misspelt = reader.error.is_some()
         || reader.unknown.iter().any(|(field, value)| !is_unset(value) && !steps::is_harmless(field));
-    let is_secret = match &options {
-        Options::Headers(spec) => {
-            is_misspelt || has_secret_header(spec.request) || has_secret_header(spec.https_headers)
+    let mut public = json!({"withheld": true, GUARD_FIELD: true});
+    match &options {
+        Options::Headers(_) | Options::BasicAuth(_) if is_misspelt => {}
+        Options::Headers(spec) if has_secret_header(spec.request) || has_secret_header(spec.https_headers) => {
+            public[GUARD_FIELD] = (!spec.allowed_hosts.is_empty()).into();
         }
-        Options::BasicAuth(_) => is_misspelt,
         Options::ForwardAuth(spec) => {
-            let address = public_url(spec.address).or_else(|| is_misspelt.then(|| spec.address.to_owned()))?;
-            return Some(json!({"address": address, "withheld": true}));
+            public["address"] =
+                public_url(spec.address).or_else(|| is_misspelt.then(|| spec.address.to_owned()))?.into();
         }
-        _ => false,
-    };
-    is_secret.then(|| json!({"withheld": true}))
+        _ => return None,
+    }
+    Some(public)
 }
 
 pub(super) fn has_secret_header(headers: Option<&Map<String, Value>>) -> bool {

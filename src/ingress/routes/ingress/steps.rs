@@ -8,6 +8,7 @@ use http::{HeaderName, StatusCode};
 
 use super::access::{self, UserFormat};
 use super::annotations::Findings;
+use super::credentials::GUARD_FIELD;
 use super::middleware::Middleware;
 use super::options::{self, Options, is_unset};
 use super::settings::{BackendTrust, Settings, scheme_redirect};
@@ -76,7 +77,7 @@ pub(super) fn add(
     settings.size += middleware.size;
     if let Some(Filter::SecretHeaders { is_withheld: true, .. }) = middleware.mark {
         // A guard closes a stream on this node too, which would otherwise be served without it.
-        let is_guard = !matches!(middleware.options, Options::Headers(_));
+        let is_guard = middleware.unknown.iter().any(|(field, value)| *field == GUARD_FIELD && !is_unset(value));
         let guard = is_guard.then_some(Filter::Respond(StatusCode::SERVICE_UNAVAILABLE));
         return settings.late_filters.extend(guard.into_iter().chain(middleware.mark.clone()));
     }
