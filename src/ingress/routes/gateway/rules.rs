@@ -72,34 +72,29 @@ impl Compiler<'_, '_> {
             self.output.backends = references.map(|reference| self.backend(reference)).collect();
             return self.output;
         }
-        let mut is_exposed = false;
         for (at, spec) in specs.iter().enumerate() {
             let (matches, unmatched) = self.matches(spec);
             let prefix = match matches.as_slice() {
-                [(Match { path: PathMatch::Any, .. }, _)] => Some(""),
-                [(Match { path: PathMatch::Segments(prefix), .. }, _)] => Some(prefix.as_str()),
+                [matches::Compiled { matches: Match { path: PathMatch::Any, .. }, .. }] => Some(""),
+                [matches::Compiled { matches: Match { path: PathMatch::Segments(prefix), .. }, .. }] => {
+                    Some(prefix.as_str())
+                }
                 _ => None,
             };
             let (route, fault) = match self.route(spec, prefix) {
                 Ok(route) => (route, None),
                 Err(fault) => (self.closed(), Some(fault)),
             };
-            is_exposed |= unmatched.is_some() && has_guard(spec);
             self.output.invalid.extend(unmatched.or(fault).map(|fault| fault.at(&format!("spec.rules[{at}]"))));
             let route = Arc::new(route);
-            let rules = matches
-                .into_iter()
-                .map(|(matches, precedence)| (precedence, Rule { matches, route: route.clone(), through: None }));
-            self.output.rules.extend(rules);
-        }
-        // The requests that an invalid match was meant to guard are unknown, so no other rule may serve them.
-        if is_exposed {
-            let closed = Arc::new(self.closed());
-            self.output.rules.iter_mut().for_each(|(_, rule)| rule.route = closed.clone());
+            for matches::Compiled { matches, precedence, fault } in matches {
+                let route = if fault.is_some() { Arc::new(self.closed()) } else { route.clone() };
+                self.output.rules.push((precedence, Rule { matches, route, through: None }));
+            }
         }
         let all_invalid = !specs.is_empty() && self.output.invalid.len() == specs.len();
         let is_closed = |(_, rule): &(Precedence, Rule)| matches!(rule.route.filters[..], [Filter::Respond(_)]);
-        self.output.is_void = is_exposed || (all_invalid && self.output.rules.iter().all(is_closed));
+        self.output.is_void = all_invalid && self.output.rules.iter().all(is_closed);
         self.output
     }
 
@@ -107,11 +102,9 @@ impl Compiler<'_, '_> {
     pub(super) fn close(mut self, specs: &[api::Rule<'_>], reason: &str) -> Rules {
         let (route, mut rules) = (Arc::new(self.closed()), Vec::new());
         for spec in specs.iter().filter(|_| route.origin.kind != Kind::TlsRoute) {
-            let matches = self.matches(spec).0.into_iter();
-            rules.extend(
-                matches
-                    .map(|(matches, precedence)| (precedence, Rule { matches, route: route.clone(), through: None })),
-            );
+            for matches::Compiled { matches, precedence, .. } in self.matches(spec).0 {
+                rules.push((precedence, Rule { matches, route: route.clone(), through: None }));
+            }
             if self.builder.form == Form::Summary {
                 rules = closing::summarize(&rules).into_iter().collect();
             }
@@ -119,19 +112,23 @@ impl Compiler<'_, '_> {
         Rules { rules, invalid: vec![Fault::unsupported(reason)], is_void: true, ..Rules::default() }
     }
 
-    /// The valid matches of a rule, and the fault of the first other one.
-    fn matches(&mut self, rule: &api::Rule<'_>) -> (Vec<(Match, Precedence)>, Option<Fault>) {
+    /// The matches of a rule, the valid ones first, and the first fault among them.
+    fn matches(&mut self, rule: &api::Rule<'_>) -> (Vec<matches::Compiled>, Option<Fault>) {
         let all = [api::Match::default()];
         let specs = if rule.matches.is_empty() { &all[..] } else { &rule.matches[..] };
-        let (mut valid, mut first) = (Vec::new(), None);
+        let (mut compiled, mut first) = (Vec::new(), None);
         for spec in specs {
             budget::checkpoint();
             match matches::compile(self.builder, self.origin, spec) {
-                Ok(compiled) => valid.push(compiled),
+                Ok(one) => {
+                    first = first.or_else(|| one.fault.clone());
+                    compiled.push(one);
+                }
                 Err(fault) => first = first.or(Some(fault)),
             }
         }
-        (valid, first)
+        compiled.order_by_key(|one| one.fault.is_some());
+        (compiled, first)
     }
 
     fn route(&mut self, rule: &api::Rule<'_>, prefix: Option<&str>) -> Result<Route, Fault> {
@@ -266,11 +263,6 @@ impl Compiler<'_, '_> {
             client_certificate => Arc::new(BackendTls { client_certificate, ..BackendTls::clone(&tls) }),
         }))
     }
-}
-
-/// Whether a rule has a filter that may refuse requests.
-fn has_guard(rule: &api::Rule<'_>) -> bool {
-    rule.all_filters().any(|it| matches!(it.kind, "ExtensionRef" | "ExternalAuth"))
 }
 
 fn timeouts(spec: &api::Timeouts<'_>) -> Result<Timeouts, Fault> {

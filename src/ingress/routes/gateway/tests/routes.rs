@@ -107,15 +107,51 @@ fn a_rule_that_cannot_be_applied_stays_closed() {
 }
 
 #[test]
-fn an_invalid_match_of_a_guarded_rule_closes_the_whole_route() {
+fn an_invalid_match_closes_only_the_requests_that_it_could_have_meant() {
     let mut world = World::with_gateway();
-    let mut rule = json!({"matches": [{"path": {"type": "RegularExpression", "value": "/admin(?=x)"}}]});
-    world.route(Kind::HttpRoute, "a/r", json!({"rules": [rule, to_web(80)[0]]}));
-    assert_eq!(world.rules().iter().map(is_closed).collect::<Vec<_>>(), [false]);
-    rule["filters"] = json!([{"type": "ExtensionRef", "extensionRef": {"group": "example.com", "kind": "Login"}}]);
-    world.route(Kind::HttpRoute, "a/r", json!({"rules": [rule, to_web(80)[0]]}));
-    assert_eq!(world.rules().iter().map(is_closed).collect::<Vec<_>>(), [true]);
-    assert_eq!(world.route_status("a/r"), "Accepted=False:UnsupportedValue ResolvedRefs=False:InvalidKind");
+    let mut rule = to_web(80)[0].clone();
+    rule["matches"] =
+        json!([{"path": {"type": "RegularExpression", "value": "/admin(?=x)"}}, {"path": {"value": "/"}}]);
+    world.route(Kind::HttpRoute, "a/r", json!({"rules": [rule]}));
+    assert_eq!(world.rules().iter().map(is_closed).collect::<Vec<_>>(), [true, false]);
+    assert_eq!(world.route_status("a/r"), "PartiallyInvalid=True:UnsupportedValue");
+}
+
+#[test]
+fn an_invalid_expression_keeps_its_requests_from_other_routes() {
+    let invalid = json!({"type": "RegularExpression", "name": "x", "value": "/admin(?=x)"});
+    for (kind, matches, path, conditions) in [
+        (Kind::HttpRoute, json!({"path": invalid}), r#"AnyCase("/admin")"#, 0),
+        (Kind::HttpRoute, json!({"path": {"type": "Glob", "value": "/admin/x*"}}), r#"AnyCase("/admin/")"#, 0),
+        (Kind::HttpRoute, json!({"path": {"value": "/a"}, "headers": [invalid]}), r#"Segments("/a")"#, 1),
+        (Kind::HttpRoute, json!({"queryParams": [invalid]}), "Any", 1),
+        (Kind::GrpcRoute, json!({"method": {"type": "RegularExpression", "service": "a(?=x)"}}), r#"AnyCase("/")"#, 1),
+    ] {
+        let mut world = World::with_gateway();
+        world.route(Kind::HttpRoute, "a/open", json!({"rules": to_web(80)}));
+        let rule = json!({"matches": [matches], "backendRefs": [{"name": "web", "port": 80}]});
+        world.route(kind, "a/r", json!({"rules": [rule]}));
+        let rules = world.rules();
+        assert_eq!(rules.iter().map(is_closed).collect::<Vec<_>>(), [true, false], "{matches}");
+        let closed = &rules[0].matches;
+        assert_eq!(format!("{:?}", closed.path), path);
+        assert_eq!(closed.headers.len() + closed.query.len(), conditions, "{matches}");
+        assert_eq!(faults(&world.status(kind, "a/r")["parents"][0]), "Accepted=False:UnsupportedValue");
+    }
+}
+
+#[test]
+fn a_route_beyond_the_limit_of_rules_keeps_its_requests_from_other_routes() {
+    let mut world = World::with_gateway();
+    let hosts: Vec<_> = (0..100).map(|n| format!("h{n}.test")).collect();
+    let rules = vec![to_web(80)[0].clone(); crate::limits::RULES_MAX / hosts.len()];
+    world.route(Kind::HttpRoute, "a/open", json!({"hostnames": hosts, "rules": rules}));
+    let rule = json!({"matches": [{"path": {"value": "/admin"}}], "backendRefs": [{"name": "web", "port": 80}]});
+    world.route(Kind::HttpRoute, "a/r", json!({"hostnames": ["h0.test"], "rules": [rule]}));
+    let mut hosts = world.sites(80).into_iter().flat_map(|site| site.hosts);
+    let rules = hosts.find(|it| it.host.to_string() == "h0.test").unwrap().rules;
+    assert_eq!(rules[..2].iter().map(is_closed).collect::<Vec<_>>(), [true, false]);
+    assert_eq!(rules[0].matches.path.text(), "/admin");
 }
 
 #[test]
