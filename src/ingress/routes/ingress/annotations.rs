@@ -26,7 +26,7 @@ const CONTROLLER_PREFIXES: [&str; 10] = [
 ];
 
 /// The annotations of ingress-nginx whose values are read. No proxy gets the value of any other one.
-const NGINX_NAMES: &str = "affinity allowlist-source-range app-root auth-keepalive auth-keepalive-requests \
+const NGINX_NAMES: &str = "affinity allowlist-source-range app-root auth-keepalive \
     auth-keepalive-timeout auth-method auth-proxy-set-headers auth-realm auth-request-redirect auth-response-headers \
     auth-secret auth-secret-type auth-signin auth-signin-redirect-param auth-snippet \
     auth-tls-pass-certificate-to-upstream auth-tls-secret auth-tls-verify-client auth-tls-verify-depth auth-type \

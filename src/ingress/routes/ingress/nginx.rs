@@ -435,6 +435,7 @@ impl<'a> Reader<'_, '_, 'a> {
         let sign_in = sign_in.map(|url| with_return_url(url, parameter.as_deref().unwrap_or("rd")));
         let set = self.auth_headers();
         let set = self.findings.required(set).unwrap_or_default();
+        let reuse = self.auth_reuse();
         self.settings.external_auth = Some(PendingAuth {
             url: url.to_owned(),
             method: method.unwrap_or(Method::GET),
@@ -442,7 +443,17 @@ impl<'a> Reader<'_, '_, 'a> {
             sign_in,
             set,
             exempt: Box::default(),
+            reuse,
         });
+    }
+
+    fn auth_reuse(&mut self) -> Reuse {
+        let mut number = |name| self.optional(name, "a whole number", |text| text.parse::<u32>().ok());
+        match (number("auth-keepalive"), number("auth-keepalive-timeout")) {
+            (Some(0), _) | (_, Some(0)) => Reuse::Never,
+            (_, Some(seconds)) => Reuse::Within(Duration::from_secs(seconds.into())),
+            (_, None) => Reuse::Shared,
+        }
     }
 
     /// The errors quote no value, which may be a credential.

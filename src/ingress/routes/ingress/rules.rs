@@ -422,6 +422,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         auth.options.is_exact = paths::follows(self.builder, self.ingress, self.ingress.class);
         auth.options.set.clone_from(&pending.set);
         auth.options.exempt.clone_from(&pending.exempt);
+        auth.backend.reuse = pending.reuse;
         auth.method = Some(pending.method.clone());
         auth.response_headers.clone_from(&pending.response_headers);
         auth.refusal = Refusal::Status { sign_in: pending.sign_in.clone() };

@@ -71,6 +71,7 @@ pub(super) struct PendingAuth {
     /// Headers for the server, with variables.
     pub set: Vec<(http::HeaderName, String)>,
     pub exempt: Box<[IpNet]>,
+    pub reuse: Reuse,
 }
 
 /// How the certificate of a backend is verified, and which one is presented to it.

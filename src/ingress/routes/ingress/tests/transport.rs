@@ -110,3 +110,18 @@ fn the_settings_of_both_controllers_select_the_reuse_of_connections() {
         assert_eq!(served.route("h.test/").backends[0].reuse, reuse, "{argument} {}", ingress.object);
     }
 }
+
+#[test]
+fn the_annotations_of_ingress_nginx_select_the_reuse_of_connections_to_an_authentication_server() {
+    for (name, value, reuse) in [
+        ("auth-keepalive", "0", Reuse::Never),
+        ("auth-keepalive", "8", Reuse::Shared),
+        ("auth-keepalive-timeout", "2", Reuse::Within(std::time::Duration::from_secs(2))),
+    ] {
+        let ingress = rule("h.test/=web").nginx("auth-url", "http://web/").nginx(name, value);
+        let served = Cluster::default().ingress("a/web", ingress).compile();
+        let [Filter::ExternalAuth(auth)] = &served.route("h.test/").filters[..] else { panic!("{name}") };
+        assert_eq!(auth.backend.reuse, reuse, "{name}");
+        assert_eq!(served.problems("a/web"), "");
+    }
+}
