@@ -170,6 +170,9 @@ pub(crate) async fn forward(
             return finish(result);
         }
         tried.push(endpoint.address);
+        if is_free && matches!(result, Err((Failure::Connect(..), _))) {
+            Box::pin(endpoints.await_replacement(&tried, policy.deadline)).await;
+        }
         let Some(next) = endpoints.choose(sticky, &tried, Instant::now()) else { return finish(result) };
         // Without another endpoint, connecting again at once would fail again.
         let is_free = is_free && !(is_unreachable && tried.contains(&next.address));
@@ -279,6 +282,12 @@ impl Attempt<'_> {
         if self.may_reuse
             && let Some(link) = pool.and_then(|pool| pool.take(key, max_idle, needs_1_1, now))
         {
+            // Such a request can go to another endpoint only if this one has received none of it.
+            if let Link::Http1(link) = &link
+                && !self.outgoing.is_idempotent()
+            {
+                link.control.watch_request();
+            }
             return Ok(Lease::new(pool.cloned(), key, link));
         }
         let connecting = self.connect(key, deadline);

@@ -55,7 +55,8 @@ impl Lease {
             None => return Err((Failure::NoBackend, true)),
         };
         let response = result.map_err(|error| {
-            let is_unsent = error.message().is_some() || was_refused(error.error());
+            let is_withdrawn = matches!(&self.link, Some(Link::Http1(link)) if link.control.withdraw_request());
+            let is_unsent = is_withdrawn || error.message().is_some() || was_refused(error.error());
             (Failure::from(error.into_error()), is_unsent)
         })?;
         if let Some(Link::Http1(link)) = &mut self.link {

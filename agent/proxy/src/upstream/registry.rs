@@ -20,6 +20,8 @@ use super::{Failure, Resolver};
 
 /// How long an endpoint that could not be reached is tried last.
 const AVOID: Duration = Duration::from_secs(5);
+/// How long requests wait for a new endpoint once all have failed. A pod can stop before the proxy has learnt of its successor.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the addresses of an external name are used, and how long their absence is.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -58,7 +60,7 @@ pub(super) struct TlsClient {
 pub(crate) struct Endpoints {
     external: Option<Box<External>>,
     rotation: Mutex<Rotation>,
-    /// Signals a change while an endpoint is unreachable.
+    /// Signals a change of the endpoints or of their reachability.
     changed: Notify,
 }
 
@@ -75,6 +77,8 @@ struct Rotation {
     next: usize,
     /// Spares requests the search.
     has_unreachable: bool,
+    /// When a request first failed to connect to all of these endpoints.
+    failed_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy)]
@@ -220,10 +224,27 @@ impl Endpoints {
         let all = endpoints.collect();
         let mut rotation = self.rotation.lock();
         rotation.all = all;
+        rotation.failed_at = None;
         rotation.mark(unreachable);
         drop(rotation);
-        if !unreachable.is_empty() {
-            self.changed.notify_waiters();
+        self.changed.notify_waiters();
+    }
+
+    /// Waits briefly for an endpoint that was not `tried`. A backend that stays down delays requests only at first.
+    pub(super) async fn await_replacement(&self, tried: &[SocketAddr], deadline: Instant) {
+        let mut until = deadline;
+        while !self.is_external() {
+            let changed = self.changed.notified();
+            {
+                let mut rotation = self.rotation.lock();
+                if rotation.all.iter().any(|endpoint| !tried.contains(&endpoint.address)) {
+                    return;
+                }
+                until = until.min(*rotation.failed_at.get_or_insert_with(Instant::now) + REPLACEMENT_TIMEOUT);
+            }
+            if tokio::time::timeout_at(until, changed).await.is_err() {
+                return;
+            }
         }
     }
 
@@ -311,5 +332,34 @@ impl Endpoints {
         if let Some(endpoint) = self.rotation.lock().all.iter_mut().find(|endpoint| endpoint.address == address) {
             endpoint.avoid_until = Some(Instant::now() + AVOID);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::tests::support::target;
+    use crate::timer::FOREVER;
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_wait_for_a_replacement_only_right_after_the_first_failure() {
+        let (mut registry, target) = (Registry::default(), target("web"));
+        let [old, new] = [1, 2].map(|port| SocketAddr::from(([10, 0, 0, 1], port)));
+        registry.set_endpoints(&target, vec![old]);
+        let (endpoints, tried, never) = (registry.endpoints(&target), [old, new], Instant::now() + FOREVER);
+        let mut waiting = Box::pin(endpoints.await_replacement(&tried[..1], never));
+        assert_eq!((&mut waiting).now_or_never(), None);
+        registry.set_endpoints(&target, Vec::new());
+        assert_eq!((&mut waiting).now_or_never(), None);
+        registry.set_endpoints(&target, vec![new]);
+        assert_eq!(waiting.now_or_never(), Some(()));
+
+        let begin = Instant::now();
+        for _ in 0..3 {
+            endpoints.await_replacement(&tried, never).await;
+        }
+        assert_eq!(begin.elapsed().as_secs(), REPLACEMENT_TIMEOUT.as_secs());
     }
 }

@@ -18,10 +18,12 @@ use tokio::time::Instant;
 use super::lease::DETACHED_SEND_TIMEOUT;
 use super::link::Link;
 use super::pool::{Key, MAX_BOUND};
+use super::watched::Watched;
 use super::*;
 use crate::clients::Clients;
 use crate::options::{MAX_BUFFER, MAX_HEAD};
 use crate::tests::mutation::variations;
+use crate::tests::support::soon;
 use crate::timer::FOREVER;
 use crate::upload::RequestBody;
 
@@ -117,6 +119,31 @@ async fn the_mistakes_of_old_servers_are_repaired() {
         }
         let truncated = backend(&response.as_bytes()[..response.len() - 1], MAX_BUFFER, true);
         assert!(exchange(truncated, None).await.is_err(), "{field}");
+    }
+}
+
+#[tokio::test]
+async fn a_watched_request_counts_as_unsent_only_if_the_backend_has_received_none_of_it() {
+    for farewell in [None, Some(""), Some("HTTP/1.1 408 \r\n\r\n")] {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (mut backend, _) = listener.accept().await.unwrap();
+        if let Some(farewell) = farewell {
+            match farewell {
+                "" => backend.shutdown().await.unwrap(),
+                text => backend.write_all(text.as_bytes()).await.unwrap(),
+            }
+            stream.readable().await.unwrap();
+        }
+        // A new connection does not read before its first write, like one whose runtime has not noticed the farewell.
+        let control = Connections::default().open(KEY.address.ip(), true);
+        control.watch_request();
+        let io = Box::new(Lenient::new(Watched::new(stream, control.clone())));
+        let mut lease = Lease::new(None, KEY, Link::new(io, KEY, control).await.unwrap());
+        let receiving = async move { backend.read_u8().await.is_ok() };
+        let (result, has_received) = soon(futures::future::join(lease.send(Request::default()), receiving)).await;
+        assert_eq!(has_received, farewell.is_none(), "{farewell:?}");
+        assert_eq!(result.unwrap_err().1, farewell.is_some(), "{farewell:?}");
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::io::{self, IoSlice};
 use std::net::IpAddr;
+use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -9,7 +10,8 @@ use std::task::{Context, Poll};
 
 use coracle_apimachinery::collections::OrdSet;
 use futures::task::AtomicWaker;
-use nix::sys::socket::{setsockopt, sockopt};
+use nix::errno::Errno;
+use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -26,11 +28,38 @@ pub(super) struct Control {
     pub has_timeout: AtomicBool,
     is_http: bool,
     is_severed: AtomicBool,
+    /// Locked during a write, so that a request is never both withdrawn and written.
+    request: Mutex<Request>,
     reader: AtomicWaker,
     writer: AtomicWaker,
 }
 
+/// What is known of the present HTTP/1 request.
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Request {
+    #[default]
+    MayBeSent,
+    /// The socket has taken none of its bytes.
+    Unsent,
+    /// The socket never takes any.
+    Withdrawn,
+}
+
 impl Control {
+    /// Makes the next request check that the idle connection is still open, and leave without a delay after that check.
+    pub(super) fn watch_request(&self) {
+        *self.request.lock() = Request::Unsent;
+    }
+
+    /// Returns whether the backend has received no byte of the watched request. It then never will.
+    pub(super) fn withdraw_request(&self) -> bool {
+        let mut request = self.request.lock();
+        if *request == Request::Unsent {
+            *request = Request::Withdrawn;
+        }
+        *request == Request::Withdrawn
+    }
+
     pub(super) fn sever(&self) {
         self.is_severed.store(true, Ordering::Release);
         self.reader.wake();
@@ -95,7 +124,7 @@ impl Watched {
         poll
     }
 
-    fn writer(&mut self) -> io::Result<Pin<&mut Batched>> {
+    fn write(&mut self, cx: &mut Context<'_>, data: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         if std::mem::take(&mut self.awaits_request) {
             self.control.reader.wake();
         }
@@ -103,9 +132,28 @@ impl Watched {
             self.is_on = !self.is_on;
             setsockopt(&*self.stream.socket(), sockopt::TcpUserTimeout, &if self.is_on { TIMEOUT } else { 0 })?;
         }
+        let mut request = self.control.request.lock();
+        if *request == Request::Unsent && self.is_ending() {
+            *request = Request::Withdrawn;
+        }
+        if *request == Request::Withdrawn {
+            // After a broken pipe, `Lenient` would wait for a response.
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
         // Where a backend may stop reading, the socket may be full when an upload ends and drops it.
-        self.stream.is_immediate = !self.is_on;
-        Ok(Pin::new(&mut self.stream))
+        self.stream.is_immediate = !self.is_on || *request == Request::Unsent;
+        let poll = Pin::new(&mut self.stream).poll_write_vectored(cx, data);
+        if matches!(poll, Poll::Ready(Ok(_))) {
+            *request = Request::MayBeSent;
+        }
+        self.unless_severed(&self.control.writer, cx, poll)
+    }
+
+    /// Between requests, a backend sends only its farewell, such as a 408 or TLS's close_notify. This queries the kernel, because the
+    /// runtime learns of it only between its turns.
+    fn is_ending(&self) -> bool {
+        let flags = MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT;
+        recv(self.stream.socket().as_raw_fd(), &mut [0], flags) != Err(Errno::EAGAIN)
     }
 }
 
@@ -118,8 +166,7 @@ impl AsyncRead for Watched {
 
 impl AsyncWrite for Watched {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        let poll = self.writer()?.poll_write(cx, data);
-        self.unless_severed(&self.control.writer, cx, poll)
+        Self::write(&mut self, cx, &[IoSlice::new(data)])
     }
 
     fn poll_write_vectored(
@@ -127,8 +174,7 @@ impl AsyncWrite for Watched {
         cx: &mut Context<'_>,
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let poll = self.writer()?.poll_write_vectored(cx, data);
-        self.unless_severed(&self.control.writer, cx, poll)
+        Self::write(&mut self, cx, data)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -188,6 +234,20 @@ mod tests {
         let io = Box::new(Watched::new(stream, Connections::default().open(address.ip(), true)));
         let exchange = http1_once(Http1Options::new(), io, http::Request::new(Body::empty()));
         assert_eq!(crate::tests::support::soon(exchange).await.unwrap().0.status(), 204);
+    }
+
+    #[tokio::test]
+    async fn a_request_is_either_written_or_withdrawn() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let control = Arc::<Control>::default();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut watched = Watched::new(stream, control.clone());
+        control.watch_request();
+        watched.write_all(b"x").await.unwrap();
+        assert!(!control.withdraw_request());
+        control.watch_request();
+        assert!(control.withdraw_request());
+        assert_eq!(watched.write_all(b"y").await.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
     }
 
     #[tokio::test]
