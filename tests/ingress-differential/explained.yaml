@@ -38,12 +38,6 @@
   field: outcome
   reference: 500
   coracle: 502
-- reason: The proxy has no disk for responses, so it aborts one without a length when it exceeds the limit.
-  case: traefik/middleware/buffering.*maxResponseBodyBytes.*
-  request: .*'framing'.*
-  field: outcome
-  reference: 500 a
-  coracle: closed a
 - reason: A tenant's default TLSOption covers only its own hosts, so another server name is refused after the handshake.
   case: traefik/tls/default clientAuth.*
   request: .*server_name.*

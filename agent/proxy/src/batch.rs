@@ -12,6 +12,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -36,6 +37,10 @@ pub(crate) struct Batched {
     pub is_immediate: bool,
 }
 
+/// Changes how a stream's connection ends, past the layers above the stream.
+#[derive(Clone)]
+pub(crate) struct Closer(Weak<Mutex<State>>);
+
 struct State {
     stream: TcpStream,
     unsent: Vec<u8>,
@@ -44,23 +49,53 @@ struct State {
     blocked: Option<AbortOnDropHandle<()>>,
     writer: Option<Waker>,
     failure: Option<io::ErrorKind>,
+    /// Whether closing the socket resets the connection.
+    resets: bool,
 }
 
 impl Batched {
     pub(crate) fn new(stream: TcpStream) -> Self {
         // A sandboxed kernel may lack the option.
         let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_IN_KERNEL);
-        let state =
-            State { stream, unsent: Vec::new(), is_in_batch: false, blocked: None, writer: None, failure: None };
+        let state = State {
+            stream,
+            unsent: Vec::new(),
+            is_in_batch: false,
+            blocked: None,
+            writer: None,
+            failure: None,
+            resets: false,
+        };
         Self { state: Arc::new(Mutex::new(state)), is_immediate: false }
     }
 
     pub(crate) fn socket(&self) -> MappedMutexGuard<'_, TcpStream> {
         MutexGuard::map(self.state.lock(), |state| &mut state.stream)
     }
+
+    pub(crate) fn closer(&self) -> Closer {
+        Closer(Arc::downgrade(&self.state))
+    }
+}
+
+impl Closer {
+    /// Makes every end but a shutdown a reset, even the death of the process. That is the only sign of an incomplete body for a
+    /// client that reads until the connection ends.
+    pub(crate) fn reset_unless_shut_down(&self) {
+        if let Some(state) = self.0.upgrade() {
+            state.lock().set_resets(true);
+        }
+    }
 }
 
 impl State {
+    fn set_resets(&mut self, resets: bool) {
+        if std::mem::replace(&mut self.resets, resets) != resets {
+            // It fails only for a connection that has ended.
+            let _ = socket2::SockRef::from(&self.stream).set_linger(resets.then_some(Duration::ZERO));
+        }
+    }
+
     /// Returns false if the socket is full.
     fn try_send(&mut self) -> bool {
         while !self.unsent.is_empty() && self.failure.is_none() {
@@ -169,6 +204,7 @@ impl AsyncWrite for Batched {
         let mut state = self.state.lock();
         state.send(&self.state);
         ready!(state.poll_writable(cx))?;
+        state.set_resets(false);
         Pin::new(&mut state.stream).poll_shutdown(cx)
     }
 }

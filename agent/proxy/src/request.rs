@@ -13,6 +13,7 @@ use coracle_http::server::Service;
 use coracle_routes::challenges;
 use coracle_routes::condition::Subject;
 use coracle_routes::table::Affinity;
+use futures::FutureExt;
 use http::header::{CONNECTION, COOKIE, HOST, PROXY_AUTHORIZATION, SET_COOKIE, TRANSFER_ENCODING, UPGRADE};
 use http::request::Parts;
 use http::uri::PathAndQuery;
@@ -43,7 +44,17 @@ const MAX_DRAINED: u64 = 256 << 10;
 /// The service of one connection.
 pub(crate) fn service(connection: Arc<Connection>) -> Service {
     let logins = Arc::<Logins>::default();
-    Service::new(move |request| handle(connection.clone(), logins.clone(), request))
+    Service::new(move |request: http::Request<Incoming>| {
+        // HTTP/1.0, which nginx uses by default, ends a body without a length by closing the connection.
+        let closer = (request.version() == Version::HTTP_10).then(|| connection.closer.clone());
+        handle(connection.clone(), logins.clone(), request).inspect(move |response| {
+            if let Some(closer) = closer
+                && response.body().size_hint().exact().is_none()
+            {
+                closer.reset_unless_shut_down();
+            }
+        })
+    })
 }
 
 /// A request that has a route.

@@ -1,5 +1,7 @@
 //! Responses of the proxy itself, and the body of a backend's response.
 
+use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -11,9 +13,13 @@ use http_body::{Body, Frame, SizeHint};
 use tokio::time::Instant;
 
 use crate::filters::Encoder;
+use crate::memory::Share;
 use crate::record::Record;
 use crate::timer::Stall;
 use crate::upstream::{Failure, Lease};
+
+/// The bytes that a buffered part takes besides its data.
+const PART_OVERHEAD: usize = 256;
 
 pub(crate) type Response = http::Response<ResponseBody>;
 
@@ -37,6 +43,15 @@ struct Download {
     allowed: u64,
     /// What the next poll returns.
     failure: Option<Box<Failure>>,
+    buffered: Option<Box<Buffered>>,
+}
+
+/// The parts of a download that were read before its head was sent.
+struct Buffered {
+    frames: VecDeque<Frame<Bytes>>,
+    /// The bytes that remain, if they are the whole rest and no trailers follow.
+    length: Option<u64>,
+    share: Share,
 }
 
 pub(crate) fn text(status: StatusCode, text: String) -> Response {
@@ -101,6 +116,7 @@ impl ResponseBody {
             stall: Stall::default(),
             allowed: u64::MAX,
             failure: None,
+            buffered: None,
         };
         Self { download: Some(download), ..Self::default() }
     }
@@ -111,6 +127,23 @@ impl ResponseBody {
             download.allowed = download.allowed.min(bytes);
         }
         self.size_hint().lower() <= bytes
+    }
+
+    /// Reads a download without a length to its end, or as far as `share` has room, so that a failure can still become a status.
+    pub(crate) async fn buffer(mut self, share: Share) -> Result<Self, Failure> {
+        let is_open = |download: &&mut Download| download.buffered.is_none() && download.size_hint().exact().is_none();
+        let Some(download) = self.download.as_mut().filter(is_open) else { return Ok(self) };
+        let mut buffered = Buffered { frames: VecDeque::new(), length: Some(0), share };
+        while buffered.length.is_some()
+            && let Some(frame) = poll_fn(|cx| download.poll_source(cx)).await.transpose()?
+        {
+            let size = frame.data_ref().map(Bytes::len).filter(|size| buffered.share.grow(size + PART_OVERHEAD));
+            buffered.length = buffered.length.zip(size).map(|(length, size)| length + size as u64);
+            // Each part that hyper returns holds a whole buffer.
+            buffered.frames.push_back(frame.map_data(|data| Bytes::copy_from_slice(&data)));
+        }
+        download.buffered = Some(Box::new(buffered));
+        Ok(self)
     }
 
     pub(crate) fn is_from_backend(&self) -> bool {
@@ -128,6 +161,15 @@ impl Download {
     /// A failure waits for one turn, in which hyper sends the head and the earlier parts. A client that got nothing might repeat
     /// its request.
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Failure>>> {
+        if let Some(buffered) = &mut self.buffered {
+            let frame = buffered.frames.pop_front();
+            let size = frame.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len);
+            buffered.length = buffered.length.map(|length| length - size as u64);
+            if frame.is_some() || self.has_ended {
+                return Poll::Ready(frame.map(Ok));
+            }
+            self.buffered = None;
+        }
         if let Some(failure) = self.failure.take() {
             return Poll::Ready(Some(Err(*failure)));
         }
@@ -138,6 +180,17 @@ impl Download {
                 Poll::Pending
             }
             frame => Poll::Ready(frame),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.buffered.as_ref().map_or_else(|| self.source.is_end_stream(), |buffered| buffered.length == Some(0))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.buffered {
+            Some(buffered) => buffered.length.map_or_else(SizeHint::new, SizeHint::with_exact),
+            None => self.source.size_hint(),
         }
     }
 
@@ -197,13 +250,13 @@ impl Body for ResponseBody {
     fn is_end_stream(&self) -> bool {
         self.download
             .as_ref()
-            .map_or(self.text.is_empty(), |download| self.encoder.is_none() && download.source.is_end_stream())
+            .map_or(self.text.is_empty(), |download| self.encoder.is_none() && download.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.download {
             Some(_) if self.encoder.is_some() => SizeHint::new(),
-            Some(download) => download.source.size_hint(),
+            Some(download) => download.size_hint(),
             None => SizeHint::with_exact(self.text.len() as u64),
         }
     }

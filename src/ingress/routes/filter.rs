@@ -33,7 +33,7 @@ pub enum Filter {
     DenyEscapes(Vec<&'static str>),
     /// Reads a body without a length before the backend gets it, with one.
     Buffer,
-    /// In bytes; a larger response becomes 500, or is broken off if it has no length.
+    /// In bytes; a larger response becomes 500, or is broken off if it cannot be buffered.
     ResponseLimit(u64),
     Compress(Box<Compression>),
     ErrorPages(Box<ErrorPages>),

@@ -137,7 +137,7 @@ impl Codec {
     }
 }
 
-fn has_type(headers: &HeaderMap, types: &[String]) -> bool {
+pub(super) fn has_type(headers: &HeaderMap, types: &[impl AsRef<str>]) -> bool {
     let own = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()?.split(';').next());
-    own.is_some_and(|own| types.iter().any(|listed| listed.eq_ignore_ascii_case(own.trim())))
+    own.is_some_and(|own| types.iter().any(|listed| listed.as_ref().eq_ignore_ascii_case(own.trim())))
 }

@@ -33,6 +33,7 @@ use bytes::Bytes;
 use coracle_routes::filter::{Compression, Dialect, Encoding, ErrorPages, Filter, HeaderChanges, Source};
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
 use http::{HeaderMap, StatusCode};
+use http_body::Body as _;
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::basic_auth::Passwords;
@@ -277,9 +278,9 @@ impl<'a> Effects<'a> {
                     }
                 }
                 Effect::Limit(bytes) => {
-                    if !response.body_mut().limit(*bytes) {
-                        record.fail(&Failure::TooLarge);
-                        *response = response::status(StatusCode::INTERNAL_SERVER_ERROR);
+                    if let Err(failure) = Box::pin(limit(response, *bytes, Share::new(record))).await {
+                        record.fail(&failure);
+                        *response = response::status(failure.status());
                     }
                 }
             }
@@ -301,6 +302,20 @@ async fn buffer(upload: &Arc<Upload>, record: &mut Record) -> Result<bool, Statu
         record.connection.shared().metrics.warn("failed to buffer a whole request body", origin, &Overload::Memory);
     }
     Ok(is_whole)
+}
+
+/// Buffers a response without a length, as Traefik does, unless it is a stream whose client waits for each part.
+async fn limit(response: &mut Response, bytes: u64, share: Share) -> Result<(), Failure> {
+    if !response.body_mut().limit(bytes) {
+        return Err(Failure::TooLarge);
+    }
+    let is_stream = is_grpc(response.headers()) || compress::has_type(response.headers(), &["text/event-stream"]);
+    if !is_stream && response.body().size_hint().exact().is_none() {
+        // The share bounds this task instead of the request's budget.
+        let reading = AbortOnDropHandle::new(tokio::spawn(std::mem::take(response.body_mut()).buffer(share)));
+        *response.body_mut() = reading.await.unwrap_or(Err(Failure::Truncated))?;
+    }
+    Ok(())
 }
 
 fn is_from(ranges: &[ipnet::IpNet], exchange: &Exchange, record: &Record) -> bool {

@@ -22,6 +22,7 @@ use super::opening::{self, Content, Opened};
 use super::passing::{self, Links};
 use super::socket::Socket;
 use super::tls::Session;
+use crate::batch::{Batched, Closer};
 use crate::gauge::Level;
 use crate::memory::Share;
 use crate::metrics::Event;
@@ -56,6 +57,7 @@ pub(crate) struct Connection {
     pub session: Option<Session>,
     /// Stays set after a large response, whose end may wait in the buffers.
     pub has_download: AtomicBool,
+    pub closer: Closer,
     draining: CancellationToken,
     signals: Arc<Signals>,
     activity: Mutex<Activity>,
@@ -192,6 +194,8 @@ pub(super) async fn serve(slot: Slot, stream: TcpStream, peer: IpAddr) {
 
 async fn open(mut slot: Slot, stream: TcpStream, peer: IpAddr) -> io::Result<(Arc<Connection>, Socket, Content)> {
     let since = Instant::now();
+    let stream = Batched::new(stream);
+    let closer = stream.closer();
     let Opened { arrival, socket, content } = opening::read(&mut slot, stream, peer).await?;
     let connection = Connection {
         peer: arrival.client.ip(),
@@ -208,6 +212,7 @@ async fn open(mut slot: Slot, stream: TcpStream, peer: IpAddr) -> io::Result<(Ar
         // A token of its own, because each poll locks it.
         draining: slot.listener.draining.child_token(),
         has_download: AtomicBool::new(false),
+        closer,
         signals: Arc::default(),
         activity: Mutex::new(Activity { busy: 0, since, has_served: false }),
         slot,

@@ -8,7 +8,6 @@ use coracle_routes::condition::Subject;
 use coracle_routes::table::Name;
 use ipnet::IpNet;
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
 
 use super::listener::Slot;
 use super::preamble::{self, Preamble};
@@ -65,12 +64,12 @@ enum Start {
     Plain(Option<Arc<Stream>>),
 }
 
-pub(super) async fn read(slot: &mut Slot, stream: TcpStream, mut peer: IpAddr) -> io::Result<Opened> {
+pub(super) async fn read(slot: &mut Slot, stream: Batched, mut peer: IpAddr) -> io::Result<Opened> {
     let shared = slot.listener.shared.clone();
-    stream.set_nodelay(true)?;
-    let local = stream.local_addr()?;
-    let peer_port = stream.peer_addr().map_or(0, |address| address.port());
-    let mut socket = Socket::new(Box::new(Paced::new(Batched::new(stream), &shared.gauge)));
+    stream.socket().set_nodelay(true)?;
+    let local = stream.socket().local_addr()?;
+    let peer_port = stream.socket().peer_addr().map_or(0, |address| address.port());
+    let mut socket = Socket::new(Box::new(Paced::new(stream, &shared.gauge)));
     let (options, entry) = (&shared.options, &slot.entrance.entry);
     if contains(&options.proxy_protocol_from, peer) || contains(&entry.proxy_protocol_from, peer) {
         peer = proxy_protocol::read(&mut socket).await?.unwrap_or(peer);

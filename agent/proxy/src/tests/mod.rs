@@ -2,6 +2,7 @@
 
 mod backends;
 mod closing;
+mod cuts;
 mod filters;
 mod health;
 mod limits;

@@ -4,10 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use coracle_http::Io;
 use coracle_routes::filter::{BasicAuth, Filter};
 use coracle_routes::table::{Certificate, Change, Host, Name, Rule, Site, Stream, Tcp, Transport};
 use http::Request;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::reuse::{self, Windows};
 use super::support::*;
@@ -89,6 +90,21 @@ async fn a_connection_without_its_key_is_served_by_a_holder_for_the_same_client(
     let (entry, holder, shop) = shop().await;
     check(&entry.visit(&shop).await.unwrap(), 200, &["x-forwarded-for=192.0.2.7\n", "x-forwarded-proto=https\n"]);
     assert_eq!([&entry, &holder].map(|node| node.stage.web.seen.lock().begun), [0, 1]);
+}
+
+#[tokio::test]
+async fn a_response_that_breaks_off_at_the_holder_resets_a_client_with_http_1_0() {
+    let (entry, holder, shop) = shop().await;
+    let (listener, mut io) = (scripted(&holder.stage).await, entry.stage.connect().await);
+    io.write_all(CLIENT.as_bytes()).await.unwrap();
+    let mut client = handshake(io, "shop.test", &shop, None).await.unwrap();
+    client.write_all(b"GET / HTTP/1.0\r\nHost: shop.test\r\n\r\n").await.unwrap();
+    let mut backend: Io = Box::new(soon(listener.accept()).await.unwrap().0);
+    read_until(&mut backend, "\r\n\r\n").await;
+    backend.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n").await.unwrap();
+    read_until(&mut client, "first").await;
+    drop(backend);
+    assert_eq!(soon(client.read_u8()).await.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
 }
 
 #[tokio::test]

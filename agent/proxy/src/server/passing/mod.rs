@@ -54,6 +54,8 @@ pub(super) async fn forward(connection: Arc<Connection>, socket: Socket, secrets
     match link::open(&connection, &secrets, starttls).await {
         Ok((holder, address)) => {
             record.backend = Some(address);
+            // A reset from the holder must reach the client.
+            connection.closer.reset_unless_shut_down();
             tunnel::copy(Box::new(socket), holder, DEFAULT_READ_TIMEOUT, &mut record).await;
         }
         Err(error) => record.fail_to_pass(&error),
