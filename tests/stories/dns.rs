@@ -1,8 +1,12 @@
 //! The cluster DNS as its administrator sees it.
 
-use crate::assert_eventually;
-use crate::harness::{Server, run};
+use std::net::UdpSocket;
+use std::process::Command;
+
+use crate::harness::{Server, container_of, run};
 use crate::network::dig;
+use crate::restart::{Probes, beside};
+use crate::{assert_eventually, web};
 
 const CUSTOM: &str = r#"
 apiVersion: v1
@@ -53,4 +57,61 @@ fn the_cluster_dns_follows_coredns_custom_knows_nodes_and_leaves_port_53_free() 
 
     server.kubectl(&["delete", "configmap", "coredns-custom", "-n", "kube-system"]);
     assert_eventually!(60, "the fixed host is gone", resolves(&server, "nas.lan.test", "rcode 2"));
+}
+
+/// A home's name server on the loopback address of a process. Every name below `home.test` that it does not know is the ingress.
+fn serve_wildcard(pid: u32) -> impl FnMut(u64) -> Result<(), String> + Send + 'static {
+    let socket = beside(pid, || UdpSocket::bind("127.0.0.1:53").unwrap()).join().unwrap();
+    socket.set_nonblocking(true).unwrap();
+    move |_| {
+        let mut query = [0; 512];
+        while let Ok((_, peer)) = socket.recv_from(&mut query) {
+            let end = 12 + query[12..].iter().position(|byte| *byte == 0).unwrap();
+            let host = match &query[12..end] {
+                b"\x03www\x07example\x04test" => Some(1),
+                b"\x03nas\x04home\x04test" | b"\x03nas\x03lab\x04home\x04test" => Some(2),
+                name => name.ends_with(b"\x04home\x04test").then_some(80),
+            };
+            let record = match (host, &query[end + 1..end + 3]) {
+                (Some(host), [0, 1]) => vec![0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 30, 0, 4, 192, 0, 2, host],
+                _ => Vec::new(),
+            };
+            let code = if host.is_some() { 0x80 } else { 0x83 };
+            let head = [0x81, code, 0, 1, 0, u8::from(!record.is_empty()), 0, 0, 0, 0];
+            let _ = socket.send_to(&[&query[..2], &head, &query[12..end + 5], &record].concat(), peer);
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn a_pod_resolves_outside_names_as_its_host_does_despite_a_wildcard_in_the_search_domain() {
+    let of_host = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&of_host, "search home.test\nnameserver 127.0.0.1\n").unwrap();
+    let server = Server::start(&[&format!("--resolv-conf={}", of_host.path().display())]);
+    let mut upstream = Probes::default();
+    upstream.add(server.pid(), "upstream".into(), serve_wildcard(server.pid()));
+    web::deploy(&server);
+    let uid = server.kubectl(&["get", "pods", "-o", "jsonpath={.items[0].metadata.uid}"]);
+    let of_pod = server.data_dir().join("agent/pods").join(&uid).join("resolv.conf");
+    let (host, pod) = ((server.pid(), of_host.path()), (container_of(&uid).unwrap(), of_pod.as_path()));
+    // The C library searches, in the network and with the file of the host or the pod.
+    let resolve = |(pid, file): (u32, &std::path::Path), name: &str| {
+        let script = r#"mount --bind "$0" /etc/resolv.conf && getent -s dns ahosts "$1" | sed 's/ .*//;q'"#;
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--net=/proc/{pid}/ns/net")).args(["unshare", "--mount", "sh", "-c", script]);
+        String::from_utf8(run(command.arg(file).arg(name)).stdout).unwrap().trim().to_owned()
+    };
+    assert_eventually!(60, "the Service has a name", dig(&server, "kubernetes.default.svc.cluster.local"));
+    for (name, expected) in [
+        ("www.example.test", "192.0.2.1"),
+        ("nas", "192.0.2.2"),
+        ("nas.lab", "192.0.2.2"),
+        ("www.example.test.home.test", "192.0.2.80"),
+    ] {
+        assert_eq!(resolve(host, name), expected, "{name} on the host");
+        assert_eq!(resolve(pod, name), expected, "{name} in the pod");
+    }
+    assert_eq!(resolve(pod, "kubernetes.default"), "10.43.0.1");
+    assert_eq!(resolve(pod, "absent.default.svc.cluster.local"), "");
 }
