@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use coracle_common::dns::resolv_conf::ResolvConf;
 use coracle_images::registry::config::ConfigFile;
 use coracle_images::registry::provider::Providers;
 use coracle_node::NodeSettings;
@@ -9,6 +10,9 @@ use coracle_schema::{text, yaml};
 
 use super::file::files_in;
 use super::{Checked, Configuration};
+
+/// Settings whose file a start takes as empty if it is missing.
+const OPTIONAL: [&str; 3] = ["image-credential-provider-config", "private-registry", "resolv-conf"];
 
 /// What is wrong with these files.
 #[derive(Default)]
@@ -20,6 +24,16 @@ pub struct Report {
 
 pub fn check(configuration: &Configuration, checked: &Checked) -> Report {
     let mut report = Report::default();
+    for value in OPTIONAL.into_iter().filter_map(|name| configuration.value(name)) {
+        report.doubts.extend(Path::new(&value.text).metadata().err().map(|error| value.fault(&error.to_string())));
+    }
+    // `/dev/null` is the way to name no server.
+    if let Some(value) = configuration.value("resolv-conf").filter(|value| Path::new(&value.text).is_file()) {
+        let text = text::read_lossy(value.text.as_ref()).unwrap_or_default();
+        if ResolvConf::parse(&text, "").servers.is_empty() {
+            report.doubts.push(value.fault("expected a line such as \"nameserver 192.0.2.1\""));
+        }
+    }
     match checked {
         Checked::Agent(settings) => report.add_node(&settings.data_dir, &settings.node),
         Checked::Server(settings) => {
@@ -47,7 +61,10 @@ impl Report {
         if node.runtime.endpoint.is_none() {
             let file = options.config_file.display();
             match ConfigFile::new(options.config_file.clone()).current() {
-                Ok(config) => self.doubts.extend(config.warnings.iter().map(|warning| format!("{file}: {warning}"))),
+                Ok(config) => {
+                    let doubts = config.warnings.iter().cloned().chain(config.unusable_files());
+                    self.doubts.extend(doubts.map(|doubt| format!("{file}: {doubt}")));
+                }
                 Err(error) => self.refused.push(error),
             }
         }

@@ -52,6 +52,27 @@ fn malformed_manifests_say_what_is_wrong() {
 }
 
 #[test]
+fn show_config_reads_the_files_that_a_start_takes_as_optional() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("file");
+    for (flag, content, expected) in [
+        ("private-registry", None, "No such file"),
+        ("image-credential-provider-config", None, "No such file"),
+        ("resolv-conf", None, "No such file"),
+        ("resolv-conf", Some("nameserver: 192.0.2.1"), "expected a line such as"),
+        ("private-registry", Some("configs: {a.test: {tls: {ca_file: /dev/null}}}"), "no certificate in PEM"),
+    ] {
+        if let Some(content) = content {
+            std::fs::write(&file, content).unwrap();
+        }
+        let mut command = Command::new(binary());
+        command.args(["show-config", "server", "--config=/dev/null", "--data-dir"]).arg(dir.path().join("data"));
+        let shown = String::from_utf8(command.arg(format!("--{flag}")).arg(&file).output().unwrap().stdout).unwrap();
+        assert!(shown.lines().any(|line| line.starts_with("doubtful=") && line.contains(expected)), "{flag}: {shown}");
+    }
+}
+
+#[test]
 fn show_config_fails_for_a_file_without_which_pods_would_not_run() {
     let dir = tempfile::tempdir().unwrap();
     let (data, registries) = (dir.path().join("data"), dir.path().join("registries.yaml"));

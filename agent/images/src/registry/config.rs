@@ -14,7 +14,7 @@ use serde_json::Value;
 use url::{Position, Url};
 
 use super::credentials::{Credentials, decode_auth};
-use super::yaml;
+use super::{transport, yaml};
 use crate::Reference;
 
 /// How a registry is trusted, and how this node shows who it is.
@@ -83,6 +83,14 @@ impl Config {
             }
         }
         Ok(config)
+    }
+
+    /// What is wrong with the certificates and keys that the file names. A pull reads only those of its own registry.
+    #[must_use]
+    pub fn unusable_files(&self) -> Vec<String> {
+        let with_files = self.hosts.iter().filter(|(_, (_, tls))| tls.ca_file.is_some() || tls.cert_file.is_some());
+        let faults = with_files.filter_map(|(host, (_, tls))| Some((host, transport::client_config(tls).err()?)));
+        faults.map(|(host, error)| format!("configs.{host:?}.tls: {error}")).collect()
     }
 
     fn add_host(&mut self, host: &str, entry: &Value) {

@@ -247,7 +247,7 @@ fn transport_error(request: String, error: &SendError) -> RegistryError {
     RegistryError::Transport { request, why: format!("{}{hint}", error.cause), fault }
 }
 
-fn client_config(settings: &Tls) -> Result<Arc<rustls::ClientConfig>, String> {
+pub(super) fn client_config(settings: &Tls) -> Result<Arc<rustls::ClientConfig>, String> {
     let read =
         |key: &str, path: &Path| std::fs::read(path).map_err(|error| format!("{key} {}: {error}", path.display()));
     let trust = match &settings.ca_file {
