@@ -12,7 +12,7 @@ use coracle_images::registry::{config::Config, provider::Providers};
 use coracle_migrate::installation::Installation;
 use coracle_migrate::report::Report;
 use coracle_migrate::switch::leftovers;
-use coracle_schema::text;
+use coracle_schema::{text, yaml};
 
 use super::{CONFIG, DATA_DIR, Layer, below, is_among};
 
@@ -96,6 +96,8 @@ impl Files {
             }
         }
 
+        files.check_manifests(&data_dir, report);
+
         for (flag, values) in flags.iter_mut().filter(|(flag, _)| *flag != "write-kubeconfig") {
             for value in values.iter_mut().filter(|value| value.text.starts_with('/')) {
                 if let Some(path) = files.relocate(flag, Path::new(&value.text), k3s, &data_dir)? {
@@ -106,6 +108,27 @@ impl Files {
             }
         }
         Ok(files)
+    }
+
+    /// k3s applies a file with a slip, and Coracle does not. The objects of a manifest then stay, but a static pod would be lost.
+    fn check_manifests(&self, data_dir: &Path, report: &mut Report) {
+        for (to, content) in &self.contents {
+            let (Content::Copy(from) | Content::Link(from)) = content else { continue };
+            let is_pod = to.starts_with(data_dir.join("agent/pod-manifests"));
+            let is_read = is_pod || to.starts_with(data_dir.join("server/manifests"));
+            if !is_read || !text::has_extension(to, &["yaml", "yml", "json"]) {
+                continue;
+            }
+            let file = text::read(from).and_then(|text| yaml::scan(&text)).unwrap_or_default();
+            let Err(error) = file.checked() else { continue };
+            let text = format!("it would not be applied: {error}");
+            let remedy = "correct it; see docs/files.md";
+            if is_pod {
+                report.blocks("file", from.display(), text, remedy);
+            } else {
+                report.differs("file", from.display(), text, remedy);
+            }
+        }
     }
 
     /// The new value of a flag that names a path, if it needs one.

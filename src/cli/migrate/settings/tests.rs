@@ -145,6 +145,7 @@ fn what_would_break_the_cluster_or_the_start_blocks() {
         (K3S_CONFIG, "flannel-external-ip: true", "flannel-external-ip"),
         (K3S_CONFIG, "kubelet-arg: max-pods=many", "many"),
         (K3S_CONFIG, "node-taint: a=b:Never", "line 1: node-taint"),
+        ("var/lib/rancher/k3s/agent/pod-manifests/vip.yaml", "kind: Pod\nspec: 1\nspec: 2", "line 3: duplicate key"),
         ("etc/coracle/config.yaml", "audit: true", "overwrite"),
         ("etc/coracle/registries.yml", "mirrors: {}", "registries.yml is not read"),
     ] {
