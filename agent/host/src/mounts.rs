@@ -14,6 +14,8 @@ use coracle_apimachinery::ordering::Order;
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sched::{CloneFlags, unshare};
+use nix::unistd::{UnlinkatFlags, unlinkat};
 
 /// The kernel refused an operation on a mount.
 #[derive(Debug, thiserror::Error)]
@@ -92,7 +94,8 @@ pub fn below(folder: &Path) -> Result<Vec<PathBuf>, MountError> {
 }
 
 /// Prepares the recursive binds at or below `folder` for their removal. As peers of their sources, they would take along what is
-/// mounted inside those; see mount_namespaces(7). Only binds with such mounts are touched. `folder` must not lead through links.
+/// mounted in or on those; see mount_namespaces(7). Only binds with such mounts are touched, and a covered one is removed with its
+/// mount point. `folder` must not lead through links.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -101,13 +104,40 @@ pub fn separate_below(folder: &Path) -> Result<(), MountError> {
     let encloses = |outer: &Path, inner: &Path| inner != outer && inner.starts_with(outer);
     // A container may control the paths inside a bind, but not that of the outermost one.
     let outermost = points.iter().filter(|point| !points.iter().any(|outer| encloses(outer, point)));
-    for point in outermost.filter(|point| points.iter().any(|inner| encloses(point, inner))) {
-        match mount(None::<&str>, point, None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>) {
-            Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
-            Err(errno) => return Err(MountError::io("make a slave mount of", point)(errno.into())),
+    for point in outermost {
+        if points.iter().filter(|other| *other == point).count() > 1 {
+            match remove_covered(point) {
+                // The table also lists a mount twice if a folder above it is bound onto itself.
+                Ok(()) | Err(Errno::EINVAL | Errno::ENOENT | Errno::EBUSY | Errno::ENOTEMPTY) => {}
+                Err(errno) => return Err(MountError::io("remove the covered mount", point)(errno.into())),
+            }
+        }
+        if points.iter().any(|inner| encloses(point, inner)) {
+            match mount(None::<&str>, point, None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>) {
+                Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
+                Err(errno) => return Err(MountError::io("make a slave mount of", point)(errno.into())),
+            }
         }
     }
     Ok(())
+}
+
+/// No path leads to a covered bind, so it cannot become a slave. But when a mount point is removed in a namespace where it is free,
+/// the kernel detaches its mounts in all others, without propagation.
+fn remove_covered(point: &Path) -> nix::Result<()> {
+    let remove = || {
+        unshare(CloneFlags::CLONE_NEWNS)?;
+        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>)?;
+        while umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).is_ok() {}
+        match unlinkat(AT_FDCWD, point, UnlinkatFlags::RemoveDir) {
+            Err(Errno::ENOTDIR) => unlinkat(AT_FDCWD, point, UnlinkatFlags::NoRemoveDir),
+            other => other,
+        }
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, remove).map_err(|_| Errno::EAGAIN)?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 /// Detaches every mount at or below `folder`, the deepest first. `folder` must not lead through links.
