@@ -90,12 +90,7 @@ pub fn run(args: SnapshotArgs) -> anyhow::Result<ExitCode> {
     match args.command {
         SnapshotCommand::Save { name, dir } => invocation.save(name, dir)?,
         SnapshotCommand::Ls { output } => invocation.list(output)?,
-        SnapshotCommand::Prune { keep, name, yes } => {
-            if !yes {
-                invocation.confirm_prune(keep, name.as_deref())?;
-            }
-            invocation.prune(keep, name)?;
-        }
+        SnapshotCommand::Prune { keep, name, yes } => invocation.prune(keep, name, yes)?,
         SnapshotCommand::Delete { names, yes } => {
             let list = terminal::lines(&names);
             terminal::consent(yes, &format!("These snapshots will be deleted for good, locally and in S3:{list}"))?;
@@ -238,25 +233,31 @@ impl Invocation {
         listed
     }
 
-    /// Each new snapshot of the series condemns an older one, so the question lists them all.
-    fn confirm_prune(&self, keep: Option<usize>, name: Option<&str>) -> anyhow::Result<()> {
+    /// Each new snapshot of the series condemns an older one, so the question lists them all. Returns the reason if it could not
+    /// list those in S3, which must not keep a full disk from being pruned.
+    fn confirm_prune(&self, keep: Option<usize>, name: Option<&str>) -> anyhow::Result<Option<anyhow::Error>> {
         let settings = self.settings()?;
         let prefix = name.unwrap_or(&settings.name);
+        let series = format!("{prefix}-{}-", settings.server);
         let kept =
             keep.map_or_else(|| "those that the retention keeps".to_owned(), |keep| format!("the newest {keep}"));
-        let consequence = format!("This server's snapshots named {prefix}-* will be deleted for good, except {kept}.");
-        let series = || {
-            let all = self.saved()?.into_iter().chain(self.remote(Operation::List)?);
-            let own =
-                all.filter(|it| prefix.is_empty() || it.name.starts_with(&format!("{prefix}-{}-", settings.server)));
-            anyhow::Ok(own.map(|it| it.path.display().to_string()).collect())
-        };
+        let consequence = format!("Of these snapshots, all but {kept} in each place will be deleted for good:");
         let mut confirmed = terminal::Confirmed::default();
-        while confirmed.prompt(&consequence, series()?)? {}
-        Ok(())
+        let mut s3_failure = None;
+        loop {
+            let mut all = self.saved()?;
+            if s3_failure.is_none() {
+                s3_failure = self.remote(Operation::List).map(|copies| all.extend(copies)).err();
+            }
+            all.retain(|it| prefix.is_empty() || it.name.starts_with(&series));
+            if !confirmed.prompt(&consequence, all.iter().map(|it| it.path.display().to_string()).collect())? {
+                return Ok(s3_failure);
+            }
+        }
     }
 
-    fn prune(&self, keep: Option<usize>, name: Option<String>) -> anyhow::Result<()> {
+    fn prune(&self, keep: Option<usize>, name: Option<String>, has_yes: bool) -> anyhow::Result<()> {
+        let s3_failure = if has_yes { None } else { self.confirm_prune(keep, name.as_deref())? };
         let request = SnapshotRequest { keep, name: name.clone(), ..SnapshotRequest::default() };
         let local = print_deleted(&if self.responds() {
             self.local("prune", &request)?
@@ -265,6 +266,9 @@ impl Invocation {
             let (prefix, keep) = (name.as_ref().unwrap_or(&settings.name), keep.unwrap_or(settings.retention));
             stopped::prune(&self.db(), &settings.server, &settings.dir, prefix, keep)?
         });
+        if let Some(error) = s3_failure {
+            return Err(error.context("S3 was not changed, because its snapshots could not be listed"));
+        }
         let keep = keep.filter(|_| self.flags.get(Key::Retention).is_none());
         let count = local + print_deleted(&self.remote(Operation::Prune { name, keep })?);
         print_line(format_args!("{count} snapshot{} deleted", if count == 1 { "" } else { "s" }));

@@ -323,7 +323,7 @@ fn consequence(data_dir: &Path, is_installed: bool, has_volumes: bool) -> String
     )
 }
 
-fn report_left(place: &Path) {
+pub(super) fn report_left(place: &Path) {
     println!("not removed, and may hold data or keys: {}", terminal::escape(place.display()));
 }
 

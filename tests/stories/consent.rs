@@ -64,6 +64,36 @@ fn without_a_terminal_nothing_is_deleted_for_good() {
 }
 
 #[test]
+fn only_a_yes_on_the_terminal_is_consent() {
+    let (host, dir) = (Host::new(), tempfile::tempdir().unwrap());
+    let files = ["server/coracle.pid", "storage/db/table"];
+    fill(dir.path(), &files);
+    let mut piped = host.command("sh");
+    piped.args(["-c", r#"! yes | "$0" uninstall --data-dir "$1""#]).arg(binary()).arg(dir.path());
+    let refusal = String::from_utf8(run(&mut piped).stderr).unwrap();
+    assert!(refusal.contains("storage/db\n  To confirm that, add --yes"), "{refusal}");
+    let end_of_input = "\u{4}";
+    for response in ["", end_of_input, "yesterday"] {
+        let shown = on_terminal(&host, "uninstall", dir.path(), &mut |_| response.to_owned());
+        assert!(shown.contains("nothing was removed"), "{response:?}: {shown}");
+    }
+    run(host.command(binary()).args(["uninstall", "--keep-data", "--data-dir"]).arg(dir.path()));
+    assert!(dir.path().join(files[1]).exists());
+    let shown = on_terminal(&host, "uninstall", dir.path(), &mut |_| "Yes".to_owned());
+    assert!(!dir.path().exists(), "{shown}");
+}
+
+#[test]
+fn a_confirmed_pruning_frees_the_disk_while_s3_is_unusable() {
+    let server = Server::start(&["--disable-agent"]);
+    let saved = server.coracle(&["snapshot", "save"]);
+    let prune = "snapshot prune --name=on-demand --keep=0 --s3";
+    let shown = on_terminal(&server.host, prune, &server.data_dir(), &mut agree_after(|| {}));
+    assert!(shown.contains("S3 was not changed"), "{shown}");
+    assert!(!Path::new(saved.split(' ').next().unwrap()).exists(), "{shown}");
+}
+
+#[test]
 fn a_volume_that_appears_during_the_question_needs_another_response() {
     for late in ["storage/late/table", "storage/.deleted/2/table"] {
         let (host, dir) = (Host::new(), tempfile::tempdir().unwrap());
@@ -111,9 +141,14 @@ fn a_reset_of_the_identity_leaves_the_mounts_of_the_user() {
         r#"mkdir -p disk backup real/server/snapshots/share; echo kept >disk/photo; touch real/server/cluster.key
         mount --bind disk real/server/snapshots/share
         mount -t tmpfs t backup
+        mkdir -p real/agent ssd; ln -s "$PWD/ssd" real/server/images
         "$0" reset-identity --backup backup/identity.tar.gz --data-dir data
         grep -q kept real/server/snapshots/share/photo
-        test ! -e real/server/cluster.key"#,
+        test ! -e real/server/cluster.key
+        tar -tzf backup/identity.tar.gz"#,
     );
     assert!(output.contains("real/server/snapshots/share\n"), "{output}");
+    assert!(output.contains("/ssd\n"), "{output}");
+    assert!(output.contains("\nserver/cluster.key\n"), "{output}");
+    assert!(!output.contains("photo"), "{output}");
 }

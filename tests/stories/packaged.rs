@@ -84,6 +84,18 @@ fn a_disk_at_the_default_data_directory_stays_mounted_with_the_files_of_others()
 }
 
 #[test]
+fn uninstall_names_the_settings_behind_a_link() {
+    let output = with_package(
+        &Machine::new(),
+        "mv /etc/coracle /run/settings
+        ln -s /run/settings /etc/coracle
+        /usr/bin/coracle uninstall --yes
+        test -s /run/settings/config.yaml",
+    );
+    assert!(output.contains("may hold data or keys: /run/settings\n"), "{output}");
+}
+
+#[test]
 fn the_installer_takes_the_place_of_k3s_on_request() {
     let output = with_package(
         &Machine::new(),

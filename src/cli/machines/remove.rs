@@ -37,7 +37,8 @@ pub fn run(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<()> {
     let is_this_server = identity.member_id.is_some() && identity.member_id == cluster::member_id(&instance.data_dir);
     ensure!(!is_this_server, "a server cannot remove itself: run this command on another server");
     let secret: String = connection.call(&Request::NodeSecret)?;
-    cluster.require_secret(name, cluster::secret_hash(&client, name)?.as_deref(), &secret)?;
+    let require_secret = || cluster.require_secret(name, cluster::secret_hash(&client, name)?.as_deref(), &secret);
+    require_secret()?;
     let mut ephemeral = volumes::EphemeralClaims::default();
     let mut require_no_volumes = |connection: &mut Connection| {
         volumes::require_none(&client, &instance.data_dir, name, &mut ephemeral, connection)
@@ -51,7 +52,11 @@ pub fn run(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<()> {
     };
     require_controllers()?;
     let erased = "emptyDir and ephemeral volumes, deleted volumes, snapshots and settings";
-    terminal::consent(args.yes, &format!("{name} will be removed, and its {erased} erased for good."))?;
+    if !args.yes {
+        terminal::consent(false, &format!("{name} will be removed, and its {erased} erased for good."))?;
+        // Another machine may have taken the name while the question was open.
+        require_secret()?;
+    }
     if let Some(node) = cluster.nodes.get(name) {
         drain::cordon(&client, name)?;
         connection.report(format_args!("draining the node {name}; if you keep it, run `kubectl uncordon {name}`"));

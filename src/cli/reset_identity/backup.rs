@@ -11,6 +11,7 @@ use flate2::write::GzEncoder;
 
 use super::node_identity::SHARED_NAMES;
 use super::state::{Entry, Kind};
+use crate::cli::uninstall::mounts::{ForeignMounts, resolve_parent};
 
 pub(super) fn check(path: &Path, data_dir: &Path) -> anyhow::Result<()> {
     ensure!(path.symlink_metadata().is_err(), "it exists already; choose a new file");
@@ -30,7 +31,8 @@ pub(super) fn write(path: &Path, data_dir: &Path, entries: &[Entry]) -> io::Resu
         let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::fast()));
         archive.follow_symlinks(false);
         for entry in entries.iter().filter(|entry| entry.kind == Kind::Identity) {
-            append(&mut archive, data_dir, &entry.path)?;
+            let path = resolve_parent(&data_dir.join(&entry.path));
+            append(&mut archive, &path, &entry.path, &ForeignMounts::below(&path))?;
         }
         // Also when empty, so that undoing restores how the node is named.
         let names = fs::read(data_dir.join(SHARED_NAMES)).unwrap_or_default();
@@ -44,15 +46,24 @@ pub(super) fn write(path: &Path, data_dir: &Path, entries: &[Entry]) -> io::Resu
     written.inspect_err(|_| drop(fs::remove_file(path)))
 }
 
-fn append(archive: &mut tar::Builder<GzEncoder<File>>, data_dir: &Path, name: &Path) -> io::Result<()> {
-    let path = data_dir.join(name);
+/// Mounts are left out: they stay, and undoing the reset must not overwrite their files.
+fn append(
+    archive: &mut tar::Builder<GzEncoder<File>>,
+    path: &Path,
+    name: &Path,
+    foreign: &ForeignMounts,
+) -> io::Result<()> {
+    if foreign.cover(path) {
+        return Ok(());
+    }
     let found = path.symlink_metadata()?;
     if found.is_file() || found.is_dir() || found.is_symlink() {
-        archive.append_path_with_name(&path, name)?;
+        archive.append_path_with_name(path, name)?;
     }
     if found.is_dir() {
-        for child in fs::read_dir(&path)? {
-            append(archive, data_dir, &name.join(child?.file_name()))?;
+        for child in fs::read_dir(path)? {
+            let child = child?;
+            append(archive, &child.path(), &name.join(child.file_name()), foreign)?;
         }
     }
     Ok(())

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 
 use crate::cli::uninstall::mounts::{self, ForeignMounts};
+use crate::cli::uninstall::report_left;
 
 const KEPT: [&str; 13] = [
     "agent/etc",
@@ -47,6 +48,8 @@ pub(super) enum Kind {
     Identity,
     /// The next start creates it again.
     Disposable,
+    /// A link to a folder, or another disk. It stays, because other machines may use it too, as with snapshots on a share.
+    Elsewhere,
 }
 
 pub(super) struct Entry {
@@ -57,6 +60,10 @@ pub(super) struct Entry {
 
 /// What a reset removes.
 pub(super) fn list(data_dir: &Path) -> io::Result<Vec<Entry>> {
+    Ok(scan(data_dir)?.into_iter().filter(|entry| entry.kind != Kind::Elsewhere).collect())
+}
+
+fn scan(data_dir: &Path) -> io::Result<Vec<Entry>> {
     let mut entries = Vec::new();
     // The database may be a link or a mount point, which stays.
     for folder in ["", "agent", "server", "server/db"].into_iter().filter(|folder| data_dir.join(folder).is_dir()) {
@@ -67,18 +74,12 @@ pub(super) fn list(data_dir: &Path) -> io::Result<Vec<Entry>> {
             let is_among = |names: &[&str]| names.iter().any(|name| path == Path::new(name));
             let is_configuration =
                 path.extension().is_some_and(|found| CONFIGURATION.iter().any(|kind| found == *kind));
-            // Such as snapshots on a share, which other machines may use too.
             let is_elsewhere =
                 child.path().is_dir() && (child.path().is_symlink() || child.metadata()?.dev() != device);
             if is_among(&DISPOSABLE) {
                 entries.push(Entry { path, kind: Kind::Disposable });
-            } else if !(folder.is_empty()
-                || is_among(&KEPT)
-                || is_among(&["server/db"])
-                || is_configuration
-                || is_elsewhere)
-            {
-                entries.push(Entry { path, kind: Kind::Identity });
+            } else if !(folder.is_empty() || is_among(&KEPT) || is_among(&["server/db"]) || is_configuration) {
+                entries.push(Entry { path, kind: if is_elsewhere { Kind::Elsewhere } else { Kind::Identity } });
             }
         }
     }
@@ -94,9 +95,13 @@ pub(super) fn erase(data_dir: &Path) -> anyhow::Result<()> {
     mounts::unmount_pods(data_dir, &mut errors);
     ensure!(errors.is_empty(), "{}", errors.join("; "));
     for Entry { path, kind } in
-        kubeconfig.map(|path| Entry { path, kind: Kind::Identity }).into_iter().chain(list(data_dir)?)
+        kubeconfig.map(|path| Entry { path, kind: Kind::Identity }).into_iter().chain(scan(data_dir)?)
     {
         let path = mounts::resolve_parent(&data_dir.join(path));
+        if kind == Kind::Elsewhere {
+            report_left(&path.canonicalize().unwrap_or(path));
+            continue;
+        }
         let foreign = ForeignMounts::below(&path);
         let overwritten = if kind == Kind::Identity { overwrite(&path, &foreign) } else { Ok(()) };
         match overwritten {

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::collections::OrdSet;
 use coracle_volumes::deleted::DeletedVolumes;
+use coracle_volumes::record::{self, Record};
 
 use super::mounts::ForeignMounts;
 use super::remove;
@@ -22,9 +23,8 @@ const OWN_ENTRIES: [&str; 8] = [
 ];
 /// Beside the volumes of a disk: the data of the deleted ones.
 const DELETED: &str = ".deleted";
-/// Folders with data or keys that people move to another disk.
-const MOVABLE: [&str; 7] =
-    ["server", "server/db", "server/snapshots", "agent", "agent/store", "agent/images", "storage"];
+/// The folders whose entries people move to another disk.
+const PARENTS_OF_LINKS: [&str; 3] = ["", "server", "agent"];
 
 /// Whether an instance has run in the folder, or it holds only what was prepared for one. A mistyped path must delete nothing.
 pub(super) fn holds_instance(data_dir: &Path) -> bool {
@@ -49,6 +49,8 @@ pub(super) struct Data {
     goes_whole: bool,
     /// The folders for volumes, without links.
     storage: Vec<PathBuf>,
+    /// The volumes in other folders, as far as the records of pods show them.
+    other_volumes: Vec<PathBuf>,
 }
 
 impl Data {
@@ -59,7 +61,14 @@ impl Data {
         let real = named.canonicalize().unwrap_or_else(|_| named.clone());
         let goes_whole = exclusive && !named.is_symlink() && !ForeignMounts::below(&real).cover(&real);
         let storage = storage.into_iter().chain([real.join("storage")]).flat_map(|folder| folder.canonicalize());
-        Self { storage: storage.collect(), named, real, goes_whole }
+        let storage: Vec<_> = storage.collect();
+        let pods = real.join("agent/pods");
+        let claimed = record::load_all(&pods).filter_map(|(_, _, record)| match record {
+            Record::Local(volume) if !volume.block => volume.path.canonicalize().ok(),
+            _ => None,
+        });
+        let other_volumes = claimed.filter(|volume| !storage.iter().any(|base| volume.starts_with(base))).collect();
+        Self { named, real, goes_whole, storage, other_volumes }
     }
 
     /// The folders of the volumes whose data an uninstallation deletes. The records name deleted volumes on any disk.
@@ -72,6 +81,7 @@ impl Data {
             let folders = if entry.ends_with(DELETED) { entries(&entry).collect() } else { vec![entry] };
             volumes.extend(folders.into_iter().filter(|folder| goes(folder) && has_entries(folder)));
         }
+        volumes.extend(self.other_volumes.iter().filter(|volume| goes(volume) && has_entries(volume)).cloned());
         if trusts_records {
             let folders = DeletedVolumes::load(&self.real.join("agent")).kept_folders();
             volumes.extend(folders.into_iter().map(|folder| folder.canonicalize().unwrap_or(folder)));
@@ -83,11 +93,11 @@ impl Data {
     pub fn remove(&self, elsewhere: Vec<PathBuf>, errors: &mut Vec<String>) -> Vec<PathBuf> {
         let (real, foreign) = (&self.real, ForeignMounts::inside(&self.real));
         let is_reachable = |path: &PathBuf| !foreign.cover(path);
-        let volumes = self.storage.iter().filter(|base| self.includes(base) && is_reachable(base));
-        let movable = MOVABLE.iter().map(|name| real.join(name)).chain(volumes.flat_map(|base| entries(base)));
-        let links = movable.filter(|path| is_reachable(path) && path.is_symlink());
+        let parents = PARENTS_OF_LINKS.iter().map(|name| real.join(name)).chain(self.storage.iter().cloned());
+        let movable = parents.filter(|it| it.starts_with(real) && is_reachable(it)).flat_map(|it| entries(&it));
+        let links = movable.filter(|path| self.includes(path) && is_reachable(path) && path.is_symlink());
         let mut left: OrdSet<PathBuf> = links.chain(elsewhere).flat_map(|path| path.canonicalize()).collect();
-        left.extend(self.storage.iter().cloned());
+        left.extend(self.storage.iter().chain(&self.other_volumes).cloned());
         // A data directory such as /opt may have a `bin` with other programs.
         kubectl_files(real).filter(is_reachable).for_each(|file| remove(&file, errors));
         let _ = std::fs::remove_dir(real.join(kubectl::DIRECTORY));
@@ -157,6 +167,22 @@ mod tests {
         let left = Data::new(&path("data"), true, Some(path("disk"))).remove(Vec::new(), &mut Vec::new());
         assert_eq!(left, [path("disk"), path("disk/c")]);
         assert!(path("disk/c/file").exists());
+    }
+
+    #[test]
+    fn volumes_in_other_folders_and_the_targets_of_all_links_are_shown() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().canonicalize().unwrap();
+        let path = |name: &str| root.join(name);
+        fill(&root, &["data/server/token", "data/ssd/a/file", "hdd/b/file", "images/layer"]);
+        symlink(path("images"), path("data/server/images")).unwrap();
+        for (name, folder) in [("a", "data/ssd/a"), ("b", "hdd/b")] {
+            let volume = coracle_volumes::local::Local { path: path(folder), ..Default::default() };
+            record::save(&path("data/agent/pods/1"), name, &Record::Local(volume)).unwrap();
+        }
+        let data = Data::new(&path("data"), true, None);
+        assert_eq!(data.volumes(false), [path("data/ssd/a").display().to_string()]);
+        assert_eq!(data.remove(Vec::new(), &mut Vec::new()), [path("hdd/b"), path("images")]);
     }
 
     fn fill(folder: &Path, files: &[&str]) {

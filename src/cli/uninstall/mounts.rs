@@ -69,9 +69,14 @@ impl ForeignMounts {
     }
 }
 
-/// Removes a file or a folder outside the data directory, and names the mounts in it, which stay.
+/// Removes a file or a folder outside the data directory, and names what stays: the mounts in it, or the target of a link.
 pub(super) fn remove_unmounted(path: &Path, errors: &mut Vec<String>) {
     let path = resolve_parent(path);
+    if path.is_symlink()
+        && let Ok(target) = path.canonicalize()
+    {
+        report_left(&target);
+    }
     let foreign = ForeignMounts::below(&path);
     foreign.remove_around(&path, errors);
     foreign.report();
