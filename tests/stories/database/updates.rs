@@ -84,6 +84,7 @@ fn postgresql_keeps_every_committed_row_through_twenty_restarts() {
         server.kubectl(&["exec", "deployment/db", "--", "psql", "-U", "shop", "-qtAc", "SELECT id FROM orders"]);
     let lost: Vec<_> = expected.lines().filter(|row| !stored.lines().any(|found| found == *row)).collect();
     assert!(lost.is_empty(), "{lost:?}");
+    println!("all {} confirmed rows are stored", expected.lines().count());
 }
 
 #[test]
@@ -116,6 +117,13 @@ fn the_pods_of_one_replica_take_turns_on_a_claim_above_the_images_volume() {
     logs("stop start");
     rolled_out(&server);
     server.kubectl(&["delete", "pod", "-l", "app=db", "--force", "--grace-period=0"]);
+    logs("stop start");
+    let name = server.kubectl(&["get", "pods", "-o", "jsonpath={.items[0].metadata.name}"]);
+    let (eviction, url) =
+        (server.dir.path().join("eviction"), format!("/api/v1/namespaces/default/pods/{name}/eviction"));
+    let request = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}});
+    std::fs::write(&eviction, request.to_string()).unwrap();
+    server.kubectl(&["create", "--raw", &url, "-f", &eviction.to_string_lossy()]);
     logs("stop start");
 
     // The old pod serves while the new one lacks its image.
