@@ -36,7 +36,7 @@ pub enum Command {
     Agent(Box<super::node::NodeArgs>),
     /// Push container images to the cluster; list, pull, import and remove those on this machine
     Images(super::images::args::ImagesArgs),
-    /// Run kubectl against the server on this machine; kubectl is fetched if it is not installed
+    /// Run kubectl against this machine's server or your context; kubectl is fetched if it is not installed
     Kubectl(KubectlArgs),
     /// Print a revocable kubeconfig or merge it into ~/.kube/config; list and revoke those
     Kubeconfig(super::credentials::KubeconfigArgs),
@@ -278,7 +278,7 @@ pub struct UninstallArgs {
     /// Configuration file whose data-dir selects the instance (default: /etc/coracle/config.yaml)
     #[arg(long, short, env = "CORACLE_CONFIG_FILE", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Do not prompt before deleting volumes with data or ending the majority of the servers; prompts appear only on a terminal
+    /// Do not ask for confirmation; required without a terminal, except with --keep-data
     #[arg(long, short)]
     pub yes: bool,
     /// Keep the data directory and /etc/coracle, so that a later installation continues with the same cluster

@@ -9,8 +9,10 @@
 //! | `account` | the user who ran sudo |
 //! | `file` | a user's kubeconfig on disk |
 //! | `document` | its entries and their names |
+//! | `comments` | its comments, which a change keeps |
 
 pub(super) mod account;
+mod comments;
 pub(super) mod dev_context;
 mod document;
 mod file;

@@ -19,13 +19,12 @@ use ipnet::IpNet;
 use nix::sys::signal::{SigSet, Signal};
 use tokio::net::TcpListener;
 
+use super::choice::{Effect, Request, choose};
 use super::client::{Instance, print_line};
+use super::instance::Lookup;
 use super::invocation::{self, Invocation};
-use super::kubectl;
 
 const DEFAULT_PORT: u16 = 8642;
-/// Processes between this one and the shell of the session: `sudo su -` has four.
-const MAX_ANCESTORS: usize = 8;
 
 /// `coracle dashboard`.
 #[derive(Debug, Args)]
@@ -33,7 +32,7 @@ pub struct DashboardArgs {
     /// Which instance.
     #[command(flatten)]
     pub instance: Instance,
-    /// Kubeconfig of any cluster (default: KUBECONFIG, else the server on this machine, else ~/.kube/config)
+    /// Kubeconfig of any cluster (default: KUBECONFIG, else this machine's server or your context)
     #[arg(long, value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
     /// Context of the kubeconfig (default: the current one)
@@ -57,11 +56,10 @@ pub struct DashboardArgs {
 }
 
 /// Runs the command.
-pub fn run(args: &DashboardArgs) -> anyhow::Result<ExitCode> {
-    let paths = kubeconfigs(args.kubeconfig.as_deref(), &args.instance.data_dir)?;
-    let files: Vec<_> = paths.iter().map(|path| path.display().to_string()).collect();
-    let unusable = || format!("the kubeconfig {} cannot be used", files.join(", "));
-    let cluster = Cluster::open(paths, args.context.as_deref()).with_context(unusable)?;
+pub fn run(args: &DashboardArgs, lookup: &Lookup) -> anyhow::Result<ExitCode> {
+    let choice = choose(&Request::new(lookup, args.kubeconfig.as_deref(), args.context.as_deref(), Effect::Change))?;
+    let unusable = || choice.unusable();
+    let cluster = choice.open()?;
     // Each watch has its own connection to the cluster.
     coracle_node::process::use_all_descriptors();
     super::runtime()?.block_on(async {
@@ -89,26 +87,6 @@ fn host_name(text: &str) -> Result<String, String> {
     let name = text.to_ascii_lowercase();
     let is_valid = name.parse::<IpAddr>().is_ok() || names::dns1123_subdomain(&name).is_empty();
     is_valid.then_some(name).ok_or_else(|| "expected an IP address or a host name without scheme and port".to_owned())
-}
-
-pub(super) fn kubeconfigs(named: Option<&Path>, data_dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    if let Some(path) = named {
-        return Ok(vec![path.to_owned()]);
-    }
-    if let Some(list) = kubectl::variable() {
-        // kubectl skips missing files in the list.
-        let paths: Vec<PathBuf> = std::env::split_paths(&list).filter(|path| path.exists()).collect();
-        if paths.is_empty() {
-            bail!("KUBECONFIG is {list:?}, which names no existing file; correct it or unset it");
-        }
-        return Ok(paths);
-    }
-    let own = kubectl::kubeconfig_of(data_dir);
-    let is_default = data_dir.as_os_str() == super::args::DATA_DIR;
-    let personal =
-        std::env::home_dir().map(|home| home.join(".kube/config")).filter(|path| is_default && path.exists());
-    let found = own.or_else(|error| personal.ok_or(error));
-    Ok(vec![found.context("no cluster was found; name one with --kubeconfig")?])
 }
 
 async fn listen(args: &DashboardArgs) -> anyhow::Result<TcpListener> {
@@ -158,14 +136,9 @@ fn is_internal(link: &str) -> bool {
 
 /// A variable of the user's session. sudo removes most from this process, but has them itself.
 fn session_variable(name: &str) -> Option<String> {
-    let parent_of = |pid: &i32| {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok())
-    };
     let of_sudo = || {
         std::env::var_os("SUDO_USER").filter(|_| name == "SSH_CONNECTION")?;
-        let ancestors = std::iter::successors(Some(nix::unistd::getppid().as_raw()), parent_of);
-        ancestors.take(MAX_ANCESTORS).find_map(|pid| invocation::environment_of(pid).remove(name))
+        invocation::ancestors().find_map(|pid| invocation::environment_of(pid).remove(name))
     };
     std::env::var(name).ok().or_else(of_sudo).filter(|value| !value.is_empty())
 }

@@ -19,8 +19,10 @@ use http::{Request, Response};
 use http_body_util::BodyExt;
 
 use super::args::DATA_DIR;
+use super::choice::{self, Effect};
 use super::client::{MAX_RESPONSE, Output, age, print_line, print_table};
-use super::{status, terminal};
+use super::instance::Lookup;
+use super::terminal;
 
 const FORMS: &str = "expected a pod's name, or KIND/NAME such as deployment/web";
 /// Bytes of an unfinished line that are held back from a terminal.
@@ -112,9 +114,10 @@ struct Api {
 }
 
 /// Runs the command.
-pub fn run(args: &DeletedPodsArgs) -> anyhow::Result<ExitCode> {
+pub fn run(args: &DeletedPodsArgs, lookup: &Lookup) -> anyhow::Result<ExitCode> {
     let (kubeconfig, context) = (args.kubeconfig.as_deref(), args.context.as_deref());
-    let (cluster, _) = status::open_cluster(&args.data_dir, kubeconfig, context)?;
+    let effect = if matches!(args.command, DeletedPodsCommand::Purge(_)) { Effect::Change } else { Effect::Read };
+    let cluster = choice::choose(&choice::Request::new(lookup, kubeconfig, context, effect))?.open()?;
     let own = Some(cluster.namespace()).filter(|name| !name.is_empty()).unwrap_or("default");
     let namespace = args.namespace.clone().unwrap_or_else(|| own.to_owned());
     let is_valid = names::dns1123_label(&namespace).is_empty();
@@ -201,7 +204,10 @@ impl Api {
     async fn purge(&self, args: &PurgeArgs) -> anyhow::Result<()> {
         let path = self.path(args.target.as_deref())?;
         let what = format!("{} in the namespace {}", args.target.as_deref().unwrap_or("deleted pods"), self.namespace);
-        terminal::consent(args.yes, &format!("The logs that nodes keep of {what} will be erased for good."))?;
+        let consequence = format!("The logs that nodes keep of {what} will be erased for good.");
+        let mut confirmed = terminal::Confirmed::default();
+        let describe = |list: List| list.items.iter().map(|pod| format!("{} (uid {})", pod.name, pod.uid)).collect();
+        while !args.yes && confirmed.prompt(&consequence, describe(self.list(args.target.as_deref()).await?))? {}
         let (deadline, mut count) = (Instant::now() + TERMINATION_TIMEOUT, 0);
         let Purge { purged, existing, terminating } = loop {
             let body = self.send(Request::delete(&path)).await?.into_body().collect(MAX_RESPONSE).await;

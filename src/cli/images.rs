@@ -5,7 +5,7 @@
 //! | file | what it holds |
 //! | --- | --- |
 //! | [`args`] | the subcommands and their flags |
-//! | `cluster` | the choice of the cluster; `ls --cluster` and `rm --cluster` |
+//! | `cluster` | the cluster and its namespace; `ls --cluster` and `rm --cluster` |
 //! | `push` | `push`, and the report on outdated workloads |
 //! | `purge` | `purge` |
 //! | `serve` | `serve` |
@@ -32,19 +32,20 @@ use coracle_volumes::pod_copy;
 
 use self::args::{ImagesArgs, ImagesCommand, PullArgs};
 use super::client::Instance;
+use super::instance::Lookup;
 use super::terminal::{escape, print_error};
 
 /// The image store, in the data directory.
 pub(super) const STORE: &str = coracle_images::store::FOLDER;
 
 /// Runs the command.
-pub fn run(ImagesArgs { instance, command }: ImagesArgs) -> anyhow::Result<ExitCode> {
+pub fn run(ImagesArgs { instance, command }: ImagesArgs, lookup: &Lookup) -> anyhow::Result<ExitCode> {
     match command {
-        ImagesCommand::Push(args) => push::run(&instance, &args),
-        ImagesCommand::Serve(args) => serve::run(&instance, &args),
-        ImagesCommand::Purge(args) => purge::run(&instance, &args),
-        ImagesCommand::Ls(args) if args.cluster => cluster::list(&instance, &args),
-        ImagesCommand::Rm(args) if args.cluster => cluster::remove(&instance, &args),
+        ImagesCommand::Push(args) => push::run(lookup, &args),
+        ImagesCommand::Serve(args) => serve::run(lookup, &args),
+        ImagesCommand::Purge(args) => purge::run(lookup, &args),
+        ImagesCommand::Ls(args) if args.cluster => cluster::list(lookup, &args),
+        ImagesCommand::Rm(args) if args.cluster => cluster::remove(lookup, &args),
         ImagesCommand::Ls(args) => list(&open(&instance)?, args.digests),
         ImagesCommand::Import { files } => import(&open(&instance)?, &files),
         ImagesCommand::Pull(args) => {

@@ -29,6 +29,17 @@ const SHARED: [&str; 7] = [
 pub struct Lookup {
     config: Option<PathBuf>,
     data_dir: Option<PathBuf>,
+    /// Whether the command line has `--config` or `--data-dir`.
+    pub is_typed: bool,
+}
+
+/// A command line.
+pub struct Parsed {
+    pub command: Command,
+    /// The command and its subcommands, such as `volume ls`.
+    pub name: String,
+    /// The instance as the user has named it. The `--data-dir` in `command` may also come from the configuration.
+    pub lookup: Lookup,
 }
 
 impl Lookup {
@@ -38,7 +49,13 @@ impl Lookup {
         Lookup {
             config: config.or_else(|| path("CORACLE_CONFIG_FILE")),
             data_dir: data_dir.or_else(|| path("CORACLE_DATA_DIR")),
+            is_typed: false,
         }
+    }
+
+    /// Whether a flag or a variable names the instance. `CORACLE_CONFIG_FILE=/dev/null` only turns the configuration off.
+    pub fn is_named(&self) -> bool {
+        self.is_typed || self.data_dir.is_some() || self.config.as_ref().is_some_and(|file| file.is_file())
     }
 
     /// For the instance of a command. The service's settings apply only to the installed one.
@@ -122,7 +139,7 @@ impl Lookup {
 ///
 /// # Errors
 /// A [`clap::Error`], or the configuration cannot be read.
-pub fn parse(mut arguments: Vec<OsString>) -> anyhow::Result<Cli> {
+pub fn parse(mut arguments: Vec<OsString>) -> anyhow::Result<Parsed> {
     let mut cli = without_variables(Cli::command());
     let matches = match cli.try_get_matches_from_mut(&arguments) {
         Ok(matches) => matches,
@@ -133,11 +150,14 @@ pub fn parse(mut arguments: Vec<OsString>) -> anyhow::Result<Cli> {
         Err(error) => return Err(error.into()),
     };
     let (mut command, mut chosen) = (&cli, &matches);
+    let mut names = Vec::new();
     while let Some((inner, inner_matches)) =
         chosen.subcommand().and_then(|(name, all)| Some((command.find_subcommand(name)?, all)))
     {
         (command, chosen) = (inner, inner_matches);
+        names.push(command.get_name());
     }
+    let name = names.join(" ");
     for warning in super::duration::warnings(command, chosen) {
         super::terminal::print_error(format_args!("warning: {warning}"));
     }
@@ -147,15 +167,13 @@ pub fn parse(mut arguments: Vec<OsString>) -> anyhow::Result<Cli> {
         let id = shared().find(|flag| flag.get_long() == Some(name))?.get_id().as_str();
         path_of(chosen, id).filter(|_| is_typed(id))
     };
-    let lookup = Lookup::new(typed("config"), typed("data-dir"));
-    let names_instance = typed("config").is_some() || typed("data-dir").is_some();
-    let is_status = matches.subcommand_name() == Some("status");
-    let falls_back_to_variable = is_status && super::kubectl::variable().is_some() && !nix::unistd::geteuid().is_root();
-    let uses_cluster = match Cli::from_arg_matches(&matches)?.command {
+    let mut lookup = Lookup::new(typed("config"), typed("data-dir"));
+    lookup.is_typed = typed("config").is_some() || typed("data-dir").is_some();
+    let takes_kubeconfig = match Cli::from_arg_matches(&matches)?.command {
         Command::Images(images) => images.command.uses_cluster(),
-        command => matches!(command, Command::DeletedPods(_)),
+        command => matches!(command, Command::Dashboard(_) | Command::DeletedPods(_) | Command::Status(_)),
     };
-    let may_lack_instance = falls_back_to_variable || (uses_cluster && !nix::unistd::geteuid().is_root());
+    let may_lack_instance = takes_kubeconfig && !nix::unistd::geteuid().is_root();
     let mut added: Vec<OsString> = Vec::new();
     // `uninstall` must know what was named and what was found.
     for flag in shared().filter(|flag| !is_typed(flag.get_id().as_str()) && command.get_name() != "uninstall") {
@@ -176,11 +194,7 @@ pub fn parse(mut arguments: Vec<OsString>) -> anyhow::Result<Cli> {
     }
     let end = arguments.iter().position(|argument| argument == "--").unwrap_or(arguments.len());
     arguments.splice(end..end, added);
-    let mut parsed = Cli::from_arg_matches(&cli.try_get_matches_from(arguments)?)?;
-    if names_instance && let Command::Images(images) = &mut parsed.command {
-        images.command.prefer_instance();
-    }
-    Ok(parsed)
+    Ok(Parsed { command: Cli::from_arg_matches(&cli.try_get_matches_from(arguments)?)?.command, name, lookup })
 }
 
 fn server_flag(name: &str) -> Option<clap::Arg> {

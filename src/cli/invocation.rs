@@ -62,6 +62,22 @@ impl Invocation {
     }
 }
 
+/// The processes above this one, as far as the shell of the session: `sudo su -` has four in between.
+pub fn ancestors() -> impl Iterator<Item = i32> {
+    const MAX_ANCESTORS: usize = 8;
+    let parent_of = |pid: &i32| {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok())
+    };
+    std::iter::successors(Some(nix::unistd::getppid().as_raw()), parent_of).take(MAX_ANCESTORS)
+}
+
+/// A variable that sudo has removed from this process, but has itself.
+pub fn variable_before_sudo(name: &str) -> Option<String> {
+    let is_sudo = |pid: &i32| strings_of(*pid, "comm").concat().starts_with("sudo");
+    environment_of(ancestors().find(is_sudo)?).remove(name)
+}
+
 /// The environment with which a process was started; empty if it cannot be read.
 pub fn environment_of(pid: i32) -> BTreeMap<String, String> {
     let pair = |entry: String| entry.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));

@@ -38,6 +38,7 @@
 //! | `stopped` | `coracle status` while the process is down or waiting |
 //! | `cluster_reset` | `coracle server --cluster-reset`, typed or configured |
 //! | [`instance`] | how the other commands find their instance |
+//! | [`choice`] | which cluster a command acts on |
 //! | `invocation` | the arguments and the environment of its process or service |
 //! | [`client`] | the way to the running server of an instance |
 //! | [`terminal`] | escapes what is printed and logged |
@@ -73,6 +74,7 @@ pub mod args;
 pub mod audit;
 pub mod certificate;
 pub mod check_config;
+pub mod choice;
 pub mod client;
 pub mod clock;
 pub mod cluster;
@@ -198,12 +200,14 @@ fn run() -> anyhow::Result<ExitCode> {
     if let Some(error) = kubectl::misdirected(&argv) {
         return Err(error.into());
     }
-    let command = instance::parse(k3s::commands::rewrite(argv))?.command;
-    required_instance(&command).map(|instance| client::require_access(&instance.data_dir)).transpose()?;
+    let parsed = instance::parse(k3s::commands::rewrite(argv))?;
+    required_instance(&parsed.command).map(|instance| client::require_access(&instance.data_dir)).transpose()?;
+    choice::commands::confirm_instance(&parsed)?;
+    let instance::Parsed { command, lookup, .. } = parsed;
     match command {
         Command::Server(_) | Command::Agent(_) => anyhow::bail!("the command must be the first argument"),
         Command::ShowConfig(args) => return start::show_config(&args),
-        Command::Images(args) => return images::run(args),
+        Command::Images(args) => return images::run(args, &lookup),
         Command::StopPods(args) => return stop_pods::run(&args),
         Command::ResetIdentity(args) => return reset_identity::run(&args),
         Command::Install(args) => return install::run(&args),
@@ -212,11 +216,11 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::Kubeconfig(args) => return credentials::run(args),
         Command::Upgrade(args) => return upgrade::run(&args),
         Command::Migrate(args) => return migrate::run(&args),
-        Command::Status(args) => return status::run(&args),
+        Command::Status(args) => return status::run(&args, &lookup),
         Command::Alert(args) => return alert::run(&args),
-        Command::DeletedPods(args) => return deleted_pods::run(&args),
+        Command::DeletedPods(args) => return deleted_pods::run(&args, &lookup),
         Command::Report(args) => return report::run(&args),
-        Command::Dashboard(args) => return dashboard::run(&args),
+        Command::Dashboard(args) => return dashboard::run(&args, &lookup),
         Command::Dev(args) => return dev::run(args),
         Command::Member(args) => return member::run(args),
         Command::Node(args) => return machines::run(args),

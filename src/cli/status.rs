@@ -7,7 +7,6 @@
 //! | `server` | the status that a server reports |
 //! | `overview` | the tables of nodes and namespaces |
 //! | `paths` | the table of the paths between nodes |
-//! | `variable` | what `KUBECONFIG` means here |
 //! | `subject` | the object or URL of the arguments |
 //! | `api` | the diagnosis with the rights of a kubeconfig, and its chain |
 //! | `request` | a request for the URL from this machine |
@@ -23,20 +22,19 @@ mod paths;
 mod request;
 mod server;
 mod subject;
-mod variable;
 pub mod verdict;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, anyhow};
+use anyhow::anyhow;
 use clap::Args;
 
-pub(super) use api::open as open_cluster;
-
 use super::agent_status;
+use super::choice::{Effect, Reach, Request, choose};
 use super::client::{Instance, Output, require_access};
+use super::instance::Lookup;
 
 /// `coracle status`.
 #[derive(Debug, Args)]
@@ -81,8 +79,11 @@ pub enum Detail {
 }
 
 impl StatusArgs {
-    fn names_cluster(&self) -> bool {
-        self.kubeconfig.is_some() || self.context.is_some()
+    fn reach(&self) -> Reach {
+        if self.kubeconfig.is_some() || self.context.is_some() || self.target.is_some() || self.namespace.is_some() {
+            return Reach::Api;
+        }
+        if self.if_lost.is_some() { Reach::Machine } else { Reach::MachineOrApi }
     }
 
     fn detail(&self) -> Detail {
@@ -91,19 +92,17 @@ impl StatusArgs {
 }
 
 /// Runs the command; fails when something is wrong.
-pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
-    let data_dir = &args.instance.data_dir;
-    if args.names_cluster() || args.target.is_some() || args.namespace.is_some() {
-        return api::run(args);
+pub fn run(args: &StatusArgs, lookup: &Lookup) -> anyhow::Result<ExitCode> {
+    let reach = args.reach();
+    let request = Request::new(lookup, args.kubeconfig.as_deref(), args.context.as_deref(), Effect::Read);
+    // Scripts may parse both streams as JSON.
+    let choice = choose(&Request { reach, is_quiet: args.output == Output::Json, ..request })?;
+    let has_only_shared_file = !choice.files.is_empty() && require_access(&args.instance.data_dir).is_err();
+    match reach {
+        Reach::Machine => run_locally(args),
+        Reach::MachineOrApi if choice.is_local && !has_only_shared_file => run_locally(args),
+        _ => api::run(args, &choice),
     }
-    if args.if_lost.is_none() && variable::replaces_instance(data_dir) {
-        return api::run(args).context("check the cluster of KUBECONFIG");
-    }
-    let outcome = run_locally(args);
-    if args.if_lost.is_none() {
-        variable::note_other_cluster(args);
-    }
-    outcome
 }
 
 fn run_locally(args: &StatusArgs) -> anyhow::Result<ExitCode> {

@@ -13,6 +13,7 @@ const JANE: u32 = 61_234;
 const WORK: &str = "\
 apiVersion: v1
 kind: Config
+# The office
 current-context: work
 clusters: [{name: coracle, cluster: {server: 'https://192.0.2.9:6443'}}]
 users: [{name: me, user: {token: 'yes'}}]
@@ -110,6 +111,7 @@ fn a_merge_under_sudo_belongs_to_the_user_keeps_other_clusters_and_can_be_repeat
     assert_eq!(machine.kubectl(&config, view), machine.kubectl(&backup, view));
     printed(machine.with_sudo().arg("--use-context"));
     assert_eq!(machine.kubectl(&config, "auth can-i * *"), "yes\n");
+    assert!(fs::read_to_string(&config).unwrap().contains("\n# The office\ncurrent-context: "));
 
     // The names and the current context of the later file stay in effect.
     let listed = machine.path("first");

@@ -37,8 +37,8 @@ sudo() {
     case $* in
     # The tests would run themselves.
     tests/run) test -x tests/run ;;
-    # Without the flag, the command could select an installation of the machine that runs the tests.
-    'coracle uninstall') "$@" --data-dir "$CORACLE_DATA_DIR" ;;
+    # Without --data-dir, the command could select an installation of the machine that runs the tests.
+    'coracle uninstall') "$@" --yes --data-dir "$CORACLE_DATA_DIR" ;;
     'coracle dashboard') until_link "$@" ;;
     *) "$@" ;;
     esac
@@ -158,7 +158,10 @@ impl Drop for Machines {
             .arg(self.dir.path().join("dev"))
             .output();
         for (name, mut coracle) in [("two", self.host.outside(binary())), ("one", self.host.command(binary()))] {
-            let _ = coracle.args(["uninstall", "--data-dir"]).arg(self.dir.path().join(name).join("data")).output();
+            let _ = coracle
+                .args(["uninstall", "--yes", "--data-dir"])
+                .arg(self.dir.path().join(name).join("data"))
+                .output();
         }
     }
 }

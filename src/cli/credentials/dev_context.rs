@@ -10,13 +10,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail, ensure};
 use coracle_dev::folder::UserFile;
 use coracle_dev::lifecycle::Locked;
+use coracle_schema::text;
 use serde::{Deserialize, Serialize};
 
 use super::account::Account;
+use super::comments;
 use super::document::{Document, Marked};
 use super::file::{FileError, LockedFile};
 use super::merge::Destination;
 use crate::cli::args::DATA_DIR;
+use crate::cli::choice;
 
 /// The hidden first argument of the child process.
 const COMMAND: &str = "dev-context";
@@ -33,6 +36,8 @@ struct Change {
     cluster_id: String,
     /// `None` removes the context.
     addition: Option<Source>,
+    /// Whether a file that becomes empty must stay, because its `current-context` keeps commands away from another cluster.
+    keeps_file: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -60,15 +65,9 @@ pub fn add(locked: &Locked, file: &UserFile, api_port: u16) -> anyhow::Result<St
     in_child(locked, file, Some(source))
 }
 
-/// Removes the cluster's context. Returns the context that has become the current one again.
-pub fn remove(locked: &Locked, file: &UserFile) -> anyhow::Result<Option<String>> {
-    Ok(Some(in_child(locked, file, None)?).filter(|name| !name.is_empty()))
-}
-
-/// The user's own kubeconfig, if its current context is that of a throw-away cluster.
-pub fn current_file() -> Option<PathBuf> {
-    let path = std::env::home_dir()?.join(".kube/config");
-    Document::parse(&std::fs::read(&path).ok()?).ok()?.is_current_context_marked().then_some(path)
+/// Removes the cluster's context. Returns whether `current-context` still names it.
+pub fn remove(locked: &Locked, file: &UserFile) -> anyhow::Result<bool> {
+    Ok(!in_child(locked, file, None)?.is_empty())
 }
 
 /// Runs the child process, if the arguments request it.
@@ -82,7 +81,8 @@ pub fn run_if_requested(arguments: &[OsString]) -> Option<anyhow::Result<()>> {
 }
 
 fn in_child(locked: &Locked, file: &UserFile, addition: Option<Source>) -> anyhow::Result<String> {
-    let change = Change { file: file.clone(), cluster_id: locked.cluster.id(), addition };
+    let keeps_file = addition.is_none() && choice::has_fallback(&file.path);
+    let change = Change { file: file.clone(), cluster_id: locked.cluster.id(), addition, keeps_file };
     let mut command = coracle_common::child::command("/proc/self/exe");
     command.arg0("coracle").arg(COMMAND).arg(serde_json::to_string(&change)?);
     // A signal to this process must neither leave the file locked, nor let `down` run before the child has ended.
@@ -95,8 +95,8 @@ fn in_child(locked: &Locked, file: &UserFile, addition: Option<Source>) -> anyho
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Returns the current context if it was set.
-fn apply(Change { file, cluster_id, addition }: Change) -> anyhow::Result<Option<String>> {
+/// Returns the current context if it is, or was, that of the cluster.
+fn apply(Change { file, cluster_id, addition, keeps_file }: Change) -> anyhow::Result<Option<String>> {
     let addition = addition.map(|source| read(&source, &cluster_id)).transpose()?;
     if let Some((uid, gid)) = file.owner {
         Account::of(uid, gid).assume().with_context(|| format!("change to the user with ID {uid}"))?;
@@ -113,12 +113,16 @@ fn apply(Change { file, cluster_id, addition }: Change) -> anyhow::Result<Option
     let mut document = before.clone();
     let current = match addition {
         Some(addition) => Some(document.add_marked(&addition, !locked.exists())),
-        None => document.remove_marked(&cluster_id),
+        None if document.remove_marked(&cluster_id) => document.current_context().map(str::to_owned),
+        None => None,
     };
-    if document.is_empty() && before.is_in_created_file(&cluster_id) {
+    let is_needed = keeps_file || !document.is_empty() || comments::exist(&text::decode_lossy(locked.content()));
+    if !is_needed && before.is_in_created_file(&cluster_id) {
         locked.delete()?;
-    } else if document != before {
-        locked.replace_without_backup(document.to_yaml().as_bytes())?;
+        return Ok(None);
+    }
+    if document != before {
+        locked.replace_without_backup(document.to_yaml(locked.content()).as_bytes())?;
     }
     Ok(current)
 }

@@ -11,6 +11,7 @@ use coracle_schema::yaml;
 use serde_json::{Map, Value, json};
 
 pub use self::marked::Marked;
+use crate::cli::choice::share_signer;
 
 const CURRENT: &str = "current-context";
 const AUTHORITY: &str = "certificate-authority-data";
@@ -53,10 +54,9 @@ impl Addition {
         Some(Addition { name: name.to_owned(), cluster: cluster.clone(), user: user.to_owned(), token })
     }
 
-    /// The address cannot identify a cluster: tunnels to different ones all end at 127.0.0.1. During a rotation there are two CAs.
+    /// The address cannot identify a cluster: tunnels to different ones all end at 127.0.0.1.
     fn is_same_cluster(&self, cluster: &Value) -> bool {
-        let own = authorities(&self.cluster);
-        authorities(cluster).iter().any(|certificate| own.contains(certificate))
+        share_signer(&authorities(&self.cluster), &authorities(cluster))
     }
 }
 
@@ -83,8 +83,9 @@ impl Document {
         Ok(Document(value))
     }
 
-    pub fn to_yaml(&self) -> String {
-        yaml::to_string(&self.0)
+    /// The text that replaces the content `previous`, with its comments.
+    pub fn to_yaml(&self, previous: &[u8]) -> String {
+        super::comments::carry(&text::decode_lossy(previous), &yaml::to_string(&self.0))
     }
 
     pub fn current_context(&self) -> Option<&str> {
@@ -233,6 +234,13 @@ mod tests {
     }
 
     #[test]
+    fn clusters_below_one_root_authority_get_entries_of_their_own() {
+        let mut document = parse("");
+        assert_eq!(add(&mut document, &addition("ar", "jane")), "jane@coracle");
+        assert_eq!(add(&mut document, &addition("xr", "jane")), "jane@coracle-2");
+    }
+
+    #[test]
     fn no_entry_of_another_origin_is_replaced_hidden_or_redirected() {
         for text in [
             "clusters: [{name: coracle, cluster: {server: 'https://127.0.0.1:6443'}}]",
@@ -264,7 +272,7 @@ mod tests {
         let renewal = addition("a", "jane");
         expected.0["users"][1]["user"]["token"] = renewal.token.clone().into();
         assert_eq!(add(&mut document, &renewal), "home");
-        let written = parse(&document.to_yaml());
+        let written = parse(&document.to_yaml(b""));
         assert_eq!(written, expected);
         assert_eq!(written.0["extensions"], parse(foreign).0["extensions"]);
         assert_eq!(written.0["users"][0], parse(foreign).0["users"][0]);

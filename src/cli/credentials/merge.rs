@@ -10,8 +10,8 @@ use super::account::Account;
 use super::document::{Addition, Document};
 use super::file::{self, LockedFile};
 use crate::cli::args::KUBECONFIG;
+use crate::cli::choice;
 use crate::cli::invocation::Invocation;
-use crate::cli::kubectl;
 use crate::cli::terminal::shell_word;
 
 /// Which kubeconfig the user means.
@@ -57,7 +57,7 @@ impl Destination {
 
     /// Also returns the user with whose rights the file must be changed. `flag` is the one that names a file.
     pub fn find(named: Option<&Path>, data_dir: &Path, flag: &str) -> anyhow::Result<(Destination, Option<Account>)> {
-        let variable = kubectl::variable().unwrap_or_default();
+        let variable = choice::variable().unwrap_or_default();
         let listed: Vec<PathBuf> =
             std::env::split_paths(&variable).filter_map(|path| std::path::absolute(path).ok()).collect();
         let account = Account::of_sudo()?;
@@ -147,7 +147,7 @@ impl Target {
             self.file.restrict()?;
             return Ok(vec![format!("The context {context} in {path} is up to date.")]);
         }
-        let backup = self.file.replace(document.to_yaml().as_bytes())?;
+        let backup = self.file.replace(document.to_yaml(self.file.content()).as_bytes())?;
         let change = if is_update {
             format!("Updated the context {context} in {path}.")
         } else {

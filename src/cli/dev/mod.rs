@@ -206,10 +206,10 @@ fn down(cluster: &Cluster) -> anyhow::Result<()> {
         print_line(format_args!("There is no cluster {name}. `coracle dev ls` lists the clusters."));
         return Ok(());
     };
-    let current = remove(locked)?;
+    let was_current = remove(locked)?;
     print_line(format_args!("The cluster {name} is removed."));
-    if let Some(context) = current {
-        print_line(format_args!("The current context is {context} again."));
+    if was_current {
+        print_line("It was the current context. Select another one with `kubectl config use-context`.");
     }
     Ok(())
 }
@@ -225,18 +225,18 @@ fn down_all(clusters: &Clusters) -> ExitCode {
     code
 }
 
-/// Returns the context that has become the current one again.
-fn remove(locked: Locked) -> anyhow::Result<Option<String>> {
+/// Returns whether the user has to select another context.
+fn remove(locked: Locked) -> anyhow::Result<bool> {
     // The context goes first, because only the record names its file. A broken kubeconfig must not keep the cluster alive.
-    let current = match locked.cluster.record() {
+    let was_current = match locked.cluster.record() {
         Ok(record) => dev_context::remove(&locked, &record.kubeconfig).unwrap_or_else(|error| {
             print_error(format_args!("warning: the cluster's context was not removed: {error:#}"));
-            None
+            false
         }),
-        Err(_) => None,
+        Err(_) => false,
     };
     for warning in locked.remove()? {
         print_error(format_args!("warning: {warning}"));
     }
-    Ok(current)
+    Ok(was_current)
 }

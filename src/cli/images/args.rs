@@ -50,15 +50,12 @@ pub struct TargetArgs {
     /// Namespace of the images in the cluster (default: that of the context)
     #[arg(long, short, value_name = "NAME")]
     pub namespace: Option<String>,
-    /// Kubeconfig of the cluster (default: KUBECONFIG, else the server on this machine, else ~/.kube/config)
+    /// Kubeconfig of the cluster (default: KUBECONFIG, else this machine's server or your context)
     #[arg(long, value_name = "FILE", conflicts_with = "data_dir")]
     pub kubeconfig: Option<PathBuf>,
     /// Context of the kubeconfig (default: the current one)
     #[arg(long, value_name = "NAME")]
     pub context: Option<String>,
-    /// Whether `--data-dir` or `--config` was typed. The parsed `--data-dir` may also come from the configuration.
-    #[arg(skip)]
-    pub names_instance: bool,
 }
 
 /// `coracle images push`.
@@ -170,18 +167,6 @@ impl ImagesCommand {
             ImagesCommand::Ls(args) => args.cluster,
             ImagesCommand::Rm(args) => args.cluster,
             ImagesCommand::Import { .. } | ImagesCommand::Pull(_) => false,
-        }
-    }
-
-    /// Makes the instance's server come before `KUBECONFIG`.
-    pub fn prefer_instance(&mut self) {
-        match self {
-            ImagesCommand::Push(PushArgs { target, .. })
-            | ImagesCommand::Serve(ServeArgs { target, .. })
-            | ImagesCommand::Ls(ListArgs { target, .. })
-            | ImagesCommand::Purge(PurgeArgs { target, .. })
-            | ImagesCommand::Rm(RemoveArgs { target, .. }) => target.names_instance = true,
-            ImagesCommand::Import { .. } | ImagesCommand::Pull(_) => {}
         }
     }
 }

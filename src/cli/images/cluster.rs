@@ -1,23 +1,20 @@
-//! The choice of the cluster, and `coracle images ls --cluster` and `rm --cluster`.
+//! The cluster of a command, and `coracle images ls --cluster` and `rm --cluster`.
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::Context;
 use coracle_apimachinery::error_chain::explain;
-use coracle_auth::pki::files::ADMIN;
 use coracle_common::cluster_images::{DOMAIN, ListedImage, Listing};
-use coracle_dashboard::cluster::Cluster;
 use coracle_images::format_size;
 use coracle_push::name::Namespace;
 use coracle_push::remote::Remote;
 
 use super::args::{ListArgs, RemoveArgs, TargetArgs};
 use super::progress::note;
-use crate::cli::client::{Instance, Output, age, print_line, print_table};
-use crate::cli::dashboard::kubeconfigs;
+use crate::cli::choice::{Effect, Request, choose};
+use crate::cli::client::{Output, age, print_line, print_table};
+use crate::cli::instance::Lookup;
+use crate::cli::runtime;
 use crate::cli::terminal::{escape, print_error, print_json, shell_word};
-use crate::cli::{kubectl, runtime};
 
 /// The length of a digest in a table, with `sha256:`.
 const SHORT_DIGEST: usize = 19;
@@ -31,19 +28,13 @@ pub struct Target {
 }
 
 impl Target {
-    /// Chooses the cluster that `coracle kubectl` would use, unless flags name another. It sends no request.
-    pub fn open(instance: &Instance, args: &TargetArgs) -> anyhow::Result<Target> {
-        let own = kubectl::kubeconfig_of(&instance.data_dir);
-        let own_path = own.as_ref().ok().cloned();
-        let paths = match &args.kubeconfig {
-            None if args.names_instance => vec![own?],
-            named => kubeconfigs(named.as_deref(), &instance.data_dir).map_err(mention_sudo)?,
-        };
-        let own_path = own_path.filter(|own| args.kubeconfig.is_none() && paths == [own.as_path()]);
-        let cluster = open_cluster(paths, args.context.as_deref(), own_path.is_some()).map_err(mention_sudo)?;
+    /// Sends no request.
+    pub fn open(lookup: &Lookup, args: &TargetArgs, effect: Effect) -> anyhow::Result<Target> {
+        let choice = choose(&Request::new(lookup, args.kubeconfig.as_deref(), args.context.as_deref(), effect))?;
+        let cluster = if choice.is_local { choice.open()? } else { choice.open()?.with_proxies() };
         let namespace = Namespace::choose(args.namespace.as_deref(), cluster.namespace())?;
         let mut kubectl_flags = String::new();
-        if let Some(path) = args.kubeconfig.as_ref().or(own_path.as_ref()) {
+        if let Some(path) = choice.sources.first().filter(|_| choice.is_local || args.kubeconfig.is_some()) {
             kubectl_flags.push_str(&format!(" --kubeconfig {}", shell_word(&path.to_string_lossy())));
         }
         if let Some(context) = &args.context {
@@ -53,28 +44,8 @@ impl Target {
     }
 }
 
-/// `is_own` means that the file is that of the server on this machine, which is reached without a proxy.
-fn open_cluster(paths: Vec<PathBuf>, context: Option<&str>, is_own: bool) -> anyhow::Result<Cluster> {
-    let open = |context| Cluster::open(paths.clone(), context);
-    let opened = match context {
-        // `coracle kubectl config use-context` changes the server's file, and must not redirect the command.
-        None if is_own => open(Some(ADMIN.context)).or_else(|_| open(None)),
-        context => open(context),
-    };
-    let files: Vec<_> = paths.iter().map(|path| path.display().to_string()).collect();
-    let cluster = opened.with_context(|| format!("the kubeconfig {} cannot be used", files.join(", ")))?;
-    Ok(if is_own { cluster } else { cluster.with_proxies() })
-}
-
-fn mention_sudo(error: anyhow::Error) -> anyhow::Error {
-    if std::env::var_os("SUDO_UID").is_none() {
-        return error;
-    }
-    anyhow::anyhow!("{}; to use your own ~/.kube/config, run the command without sudo", explain(error.as_ref()))
-}
-
-pub fn list(instance: &Instance, args: &ListArgs) -> anyhow::Result<ExitCode> {
-    let Target { remote, namespace, .. } = Target::open(instance, &args.target)?;
+pub fn list(lookup: &Lookup, args: &ListArgs) -> anyhow::Result<ExitCode> {
+    let Target { remote, namespace, .. } = Target::open(lookup, &args.target, Effect::Read)?;
     let within = if args.all_namespaces { None } else { Some(namespace.as_str()) };
     let listing = runtime()?.block_on(remote.list(within))?;
     match args.output {
@@ -107,8 +78,8 @@ fn row(namespace: &str, image: &ListedImage, full_digest: bool) -> [String; 4] {
     [name, digest, format_size(image.size), seconds.map(age).unwrap_or_default()]
 }
 
-pub fn remove(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<ExitCode> {
-    let Target { remote, namespace, .. } = Target::open(instance, &args.target)?;
+pub fn remove(lookup: &Lookup, args: &RemoveArgs) -> anyhow::Result<ExitCode> {
+    let Target { remote, namespace, .. } = Target::open(lookup, &args.target, Effect::Change)?;
     let names = args.images.iter().map(|text| namespace.parse(text)).collect::<Result<Vec<_>, _>>()?;
     let runtime = runtime()?;
     let mut code = ExitCode::SUCCESS;

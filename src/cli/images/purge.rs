@@ -8,12 +8,14 @@ use coracle_push::name::Name;
 use super::args::PurgeArgs;
 use super::cluster::Target;
 use super::progress::note;
-use crate::cli::client::{Instance, print_line};
+use crate::cli::choice::Effect;
+use crate::cli::client::print_line;
+use crate::cli::instance::Lookup;
 use crate::cli::runtime;
 use crate::cli::terminal::{consent, escape, print_error};
 
-pub fn run(instance: &Instance, args: &PurgeArgs) -> anyhow::Result<ExitCode> {
-    let Target { remote, namespace, .. } = Target::open(instance, &args.target)?;
+pub fn run(lookup: &Lookup, args: &PurgeArgs) -> anyhow::Result<ExitCode> {
+    let Target { remote, namespace, .. } = Target::open(lookup, &args.target, Effect::Change)?;
     let name = namespace.parse(&args.image)?;
     let runtime = runtime()?;
     let plan = runtime.block_on(remote.plan_purge(&name))?;

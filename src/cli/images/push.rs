@@ -17,13 +17,15 @@ use coracle_push::workloads::{self, Pushed, Workload};
 use super::args::PushArgs;
 use super::cluster::Target;
 use super::progress::{self, note};
-use crate::cli::client::{Instance, print_line};
+use crate::cli::choice::Effect;
+use crate::cli::client::print_line;
 use crate::cli::credentials::account::Account;
+use crate::cli::instance::Lookup;
 use crate::cli::runtime;
 use crate::cli::terminal::{escape, print_error, shell_word};
 
-pub fn run(instance: &Instance, args: &PushArgs) -> anyhow::Result<ExitCode> {
-    let target = Target::open(instance, &args.target)?;
+pub fn run(lookup: &Lookup, args: &PushArgs) -> anyhow::Result<ExitCode> {
+    let target = Target::open(lookup, &args.target, Effect::Change)?;
     let plan = plan(&target, args)?;
     runtime()?.block_on(Box::pin(async {
         let remote = &target.remote;

@@ -13,7 +13,9 @@ use super::args::ServeArgs;
 use super::cluster::Target;
 use super::progress::note;
 use super::push::{report_outdated, sudo_user};
-use crate::cli::client::{Instance, print_line};
+use crate::cli::choice::Effect;
+use crate::cli::client::print_line;
+use crate::cli::instance::Lookup;
 use crate::cli::runtime;
 
 /// Pushes that have not been printed yet.
@@ -47,8 +49,8 @@ fn ignores_hangup() -> bool {
     mask.is_some_and(|mask| mask & 1 == 1)
 }
 
-pub fn run(instance: &Instance, args: &ServeArgs) -> anyhow::Result<ExitCode> {
-    let target = Target::open(instance, &args.target)?;
+pub fn run(lookup: &Lookup, args: &ServeArgs) -> anyhow::Result<ExitCode> {
+    let target = Target::open(lookup, &args.target, Effect::Change)?;
     let mut users = vec![nix::unistd::geteuid().as_raw()];
     users.extend(sudo_user()?.map(|user| user.uid));
     // Each connection of a client needs another to the cluster.

@@ -1,9 +1,11 @@
-//! `coracle kubectl`: upstream's kubectl, pointed at the server of this machine.
+//! `coracle kubectl`: upstream's kubectl, pointed at the [chosen](super::choice) cluster.
 //!
 //! The program is the first of: the one in `PATH`, the one of the air-gap bundle, the one that [`fetch`] takes from upstream's image.
 
+mod arguments;
 mod elf;
 pub mod fetch;
+mod manifests;
 mod verbs;
 
 use std::ffi::OsString;
@@ -16,11 +18,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
-use coracle_server::admin_kubeconfig;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 
+use self::arguments::Arguments;
 pub use self::verbs::misdirected;
-use super::args::{DATA_DIR, KUBECONFIG, KubectlArgs};
+use super::args::{DATA_DIR, KubectlArgs};
+use super::choice;
 use super::instance::Lookup;
 
 /// The program's name.
@@ -36,8 +39,8 @@ const MEMFD_EXECUTABLE: MFdFlags = MFdFlags::from_bits_retain(0x10);
 
 /// Replaces this process with kubectl.
 pub fn run(args: KubectlArgs) -> anyhow::Result<ExitCode> {
-    let is_named = variable().is_some() || names_kubeconfig(&args.args);
-    let kubeconfig = if is_named { None } else { Some(default_kubeconfig(&data_dir()?)?) };
+    manifests::check(&args.args)?;
+    let kubeconfig = kubeconfig(&Arguments::new(&args.args))?;
     let exec = |program: &Path| {
         let variables = kubeconfig.iter().map(|path| ("KUBECONFIG", path));
         // Multi-call binaries such as k3s select kubectl by this name.
@@ -66,59 +69,21 @@ pub fn run(args: KubectlArgs) -> anyhow::Result<ExitCode> {
     bail!("failed to start {program}: {error}; install it with `sudo install -m 0755 {program} /usr/local/bin/kubectl`")
 }
 
-/// The value of `KUBECONFIG`. kubectl treats an empty one as unset, and the one of k3s then connects to k3s's cluster.
-pub(super) fn variable() -> Option<OsString> {
-    std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty())
-}
-
-/// Whether kubectl's arguments include `--kubeconfig`.
-fn names_kubeconfig(args: &[OsString]) -> bool {
-    let mut flags = args.iter().take_while(|arg| *arg != "--").filter_map(|arg| arg.to_str());
-    flags.any(|flag| flag.split('=').next() == Some("--kubeconfig"))
+/// The `KUBECONFIG` that leads kubectl to the chosen cluster, unless the user's own flag or variable does.
+fn kubeconfig(arguments: &Arguments<'_>) -> anyhow::Result<Option<OsString>> {
+    let lookup = Lookup::new(None, None);
+    let request = arguments.request(&lookup);
+    let choice = choice::choose(&request)?;
+    if request.kubeconfig.is_some() || choice::variable().is_some() {
+        return Ok(None);
+    }
+    Ok(Some(std::env::join_paths(if arguments.is_config() { choice.sources } else { choice.files })?))
 }
 
 fn data_dir() -> anyhow::Result<PathBuf> {
     // Other users may be unable to read the configuration.
     let is_root = nix::unistd::geteuid().is_root();
     Lookup::new(None, None).data_dir().or_else(|error| if is_root { Err(error) } else { Ok(DATA_DIR.into()) })
-}
-
-/// On a machine without an instance, `coracle dev up` may have given the user a cluster.
-fn default_kubeconfig(data_dir: &Path) -> anyhow::Result<PathBuf> {
-    let has_no_instance =
-        data_dir == Path::new(DATA_DIR) && !coracle_node::lock::pid_file(data_dir).try_exists().unwrap_or(true);
-    match kubeconfig_of(data_dir) {
-        Err(error) if has_no_instance => super::credentials::dev_context::current_file().ok_or(error),
-        found => found,
-    }
-}
-
-/// The instance's own kubeconfig; for a user who may not read that, the one that its server writes for users.
-pub(super) fn kubeconfig_of(data_dir: &Path) -> anyhow::Result<PathBuf> {
-    if super::agent_status::is_agent(data_dir) {
-        bail!(
-            "{} is the data directory of an agent: run this command on a server, or set KUBECONFIG",
-            data_dir.display()
-        );
-    }
-    let own = admin_kubeconfig(data_dir);
-    match File::open(&own) {
-        Ok(_) => Ok(own),
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            let shared = Lookup::new(None, None).kubeconfig().unwrap_or_else(|_| KUBECONFIG.into());
-            ensure!(
-                File::open(&shared).is_ok(),
-                "this user may not read {}: run the command with sudo, or name a kubeconfig with --kubeconfig",
-                own.display()
-            );
-            Ok(shared)
-        }
-        Err(error) => bail!(
-            "no server was ever started in {}: {}: {error}; set CORACLE_DATA_DIR for another directory",
-            data_dir.display(),
-            own.display()
-        ),
-    }
 }
 
 /// The first executable of that name on PATH.
@@ -185,12 +150,5 @@ mod tests {
         assert!(leads_to_coracle(&file("wrapper", "#!/bin/sh\nexec sudo \"/opt/bin/coracle\" kubectl \"$@\"\n")));
         assert!(!leads_to_coracle(&link("multi-call", file("k3s", "k3s"))));
         assert!(!leads_to_coracle(&file("shim", "#!/bin/sh\n# not coracle kubectl\nexec asdf exec kubectl \"$@\"\n")));
-    }
-
-    #[test]
-    fn the_kubeconfig_flag_counts_only_before_the_command_of_a_pod() {
-        let names = |line: &str| names_kubeconfig(&line.split(' ').map(OsString::from).collect::<Vec<_>>());
-        assert!(names("get pods --kubeconfig x") && names("--kubeconfig=x get pods"));
-        assert!(!names("exec p -- app --kubeconfig x") && !names("get --kubeconfigs"));
     }
 }

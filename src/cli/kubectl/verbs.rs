@@ -11,6 +11,10 @@ const VERBS: &str = "annotate api-resources api-versions apply attach auth autos
     debug delete describe diff drain edit events exec explain expose get kustomize label logs patch plugin port-forward \
     proxy replace rollout run scale set taint top uncordon wait";
 
+pub(super) fn is_verb(word: &str) -> bool {
+    VERBS.split_whitespace().any(|verb| verb == word)
+}
+
 /// The usage error for a command line that is meant for kubectl. `argv` begins with the program's name.
 pub fn misdirected(argv: &[OsString]) -> Option<clap::Error> {
     let words: Vec<&str> = argv.iter().skip(1).map(|word| word.to_str().unwrap_or_default()).collect();
@@ -45,7 +49,7 @@ fn verb_of(words: &[&str]) -> Option<String> {
         ["-n" | "--namespace" | "--context" | "--kubeconfig", _, rest @ ..] => verb_of(rest),
         [flag, rest @ ..] if flag.starts_with('-') && flag.contains('=') => verb_of(rest),
         ["certificate", verb @ ("approve" | "deny"), ..] => Some(format!("certificate {verb}")),
-        [first, ..] => VERBS.split_whitespace().find(|verb| verb == first).map(str::to_owned),
+        [first, ..] => is_verb(first).then(|| (*first).to_owned()),
         [] => None,
     }
 }

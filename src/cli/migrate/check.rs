@@ -14,8 +14,10 @@ use serde_json::Value;
 
 use super::settings;
 use crate::cli::args::DATA_DIR;
+use crate::cli::choice::{Effect, Request, choose};
 use crate::cli::client::print_line;
-use crate::cli::{check_config, dashboard, terminal};
+use crate::cli::instance::Lookup;
+use crate::cli::{check_config, terminal};
 use crate::configuration::of_k3s::K3sSettings;
 use crate::configuration::{Configuration, Role};
 
@@ -48,7 +50,8 @@ pub async fn run(options: &Options) -> anyhow::Result<ExitCode> {
             let path = named.as_deref().or(k3s.as_ref().map(|k3s| k3s.kubeconfig.as_path()));
             let usual = Some(Path::new(settings::K3S_KUBECONFIG)).filter(|path| std::fs::File::open(path).is_ok());
             let path = path.or(usual.filter(|_| std::env::var_os("KUBECONFIG").is_none()));
-            let paths = dashboard::kubeconfigs(path, DATA_DIR.as_ref());
+            let choice = choose(&Request::new(&Lookup::new(None, None), path, None, Effect::Read));
+            let paths = choice.and_then(|choice| choice.existing_files());
             if paths.is_err()
                 && let Err(error) = installed
             {

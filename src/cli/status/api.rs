@@ -1,12 +1,10 @@
 //! `coracle status` through the Kubernetes API, with the rights of a kubeconfig: a namespace, an object or a URL.
 
 use std::net::IpAddr;
-use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use coracle_apimachinery::status::Status;
-use coracle_auth::pki::files::ADMIN;
 use coracle_common::findings::Reference;
 use coracle_dashboard::cluster::{Caller, Cluster};
 use coracle_dashboard::gather::{Occasion, gather};
@@ -15,11 +13,10 @@ use serde::Serialize;
 
 use super::subject::{Subject, Url};
 use super::verdict::Verdict;
-use super::{StatusArgs, basis, overview, request, server, variable};
-use crate::cli::args::DATA_DIR;
+use super::{StatusArgs, basis, overview, request, server};
+use crate::cli::choice::Choice;
 use crate::cli::client::{MAX_RESPONSE, Output, print_line, print_table};
-use crate::cli::dashboard::kubeconfigs;
-use crate::cli::{kubectl, terminal};
+use crate::cli::terminal;
 
 /// The JSON of a diagnosis.
 #[derive(Serialize)]
@@ -40,7 +37,7 @@ struct Api<'a> {
     caller: Caller,
 }
 
-pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
+pub fn run(args: &StatusArgs, choice: &Choice) -> anyhow::Result<ExitCode> {
     let subject = args.target.as_deref().map(|first| Subject::parse(first, args.name.as_deref())).transpose()?;
     let is_url = matches!(subject, Some(Subject::Url(_)));
     ensure!(args.address.is_none() || is_url, "--address applies only to a URL, such as https://shop.example.com");
@@ -53,12 +50,14 @@ pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
         }
         subject => (subject, args.namespace.clone()),
     };
-    let (cluster, is_local) = open(&args.instance.data_dir, args.kubeconfig.as_deref(), args.context.as_deref())?;
-    let api = Api { args, namespace, cluster, caller: Caller::default() };
+    let api = Api { args, namespace, cluster: choice.open()?, caller: Caller::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let outcome = runtime.block_on(Box::pin(async {
+    runtime.block_on(Box::pin(async {
         api.cluster.prepare().await.context("the kubeconfig cannot be used")?;
-        if is_local && let Err(error) = api.get("/version").await {
+        if choice.is_local_cluster
+            && args.kubeconfig.is_none()
+            && let Err(error) = api.get("/version").await
+        {
             return server::fail(&args.instance, args.output, error);
         }
         match subject {
@@ -71,29 +70,7 @@ pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
                 api.show(api.gather(within, Some(&target)).await?.trace(&target)?, None, within)
             }
         }
-    }));
-    if is_local {
-        variable::note_other_cluster(args);
-    }
-    outcome
-}
-
-/// Without `--kubeconfig` and `--context`, the server on this machine comes before `KUBECONFIG`, as in a plain `coracle status`.
-/// Also returns whether that server was chosen.
-pub fn open(data_dir: &Path, kubeconfig: Option<&Path>, context: Option<&str>) -> anyhow::Result<(Cluster, bool)> {
-    if kubeconfig.is_none() && context.is_none() {
-        match kubectl::kubeconfig_of(data_dir) {
-            // `coracle kubectl config use-context` changes this file, and must not redirect the command.
-            Ok(own) => {
-                let open = |context| Cluster::open(vec![own.clone()], context);
-                return Ok((open(Some(ADMIN.context)).or_else(|_| open(None))?, true));
-            }
-            Err(error) if data_dir.as_os_str() != DATA_DIR => return Err(error),
-            Err(_) => {}
-        }
-    }
-    let paths = kubeconfigs(kubeconfig, data_dir)?;
-    Ok((Cluster::open(paths, context).context("the kubeconfig cannot be used")?, false))
+    }))
 }
 
 impl Api<'_> {

@@ -1,5 +1,6 @@
 //! `coracle dev`: throw-away clusters on a machine that is itself a set of namespaces.
 
+mod choice;
 mod crashes;
 mod images;
 pub mod machine;
@@ -71,8 +72,10 @@ fn an_offline_cluster_serves_an_application_and_changes_nothing_of_its_machine()
     machine.run("coracle dev start");
     assert_eq!(machine.eventually("kubectl exec deployment/web -- cat /data/file"), "kept");
 
-    assert!(machine.run("coracle dev down").ends_with("The current context is work again."));
+    assert!(machine.run("coracle dev down").ends_with("Select another one with `kubectl config use-context`."));
     machine.assert_no_trace_of("dev", &before);
+    assert_eq!(machine.run("kubectl config current-context"), "coracle-dev");
+    machine.run("kubectl config use-context work");
     assert_eq!(machine.run("kubectl config view"), kubeconfig);
 }
 

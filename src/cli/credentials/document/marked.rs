@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{CLUSTERS, CONTEXTS, CURRENT, Document, List, Names, USERS};
+use super::{CLUSTERS, CONTEXTS, Document, List, Names, USERS};
 
 const EXTENSION: &str = "coracle.io/dev";
 
@@ -22,9 +22,6 @@ pub struct Marked {
 #[serde(default, rename_all = "kebab-case")]
 struct Mark {
     id: String,
-    /// The context that was current before this one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    previous_context: Option<String>,
     /// The file was created for throw-away clusters, and is deleted with the last one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     created_file: bool,
@@ -42,16 +39,12 @@ impl Marked {
 impl Document {
     /// Adds or updates the entries, and makes the context current. Returns its name.
     pub fn add_marked(&mut self, new: &Marked, is_new_file: bool) -> String {
-        let (name, mut mark) = self.find_mark(&new.id).unwrap_or_else(|| {
+        let (name, mark) = self.find_mark(&new.id).unwrap_or_else(|| {
             let created_file = is_new_file || self.marks().any(|(_, mark)| mark.created_file);
-            (self.free_name(&new.name), Mark { id: new.id.clone(), previous_context: None, created_file })
+            (self.free_name(&new.name), Mark { id: new.id.clone(), created_file })
         });
         let contexts = self.contexts_of(&name);
-        let current = self.current_context().map(str::to_owned);
-        let own_current = current.clone().filter(|current| contexts.contains(current));
-        if own_current.is_none() {
-            mark.previous_context = current;
-        }
+        let own_current = self.current_context().map(str::to_owned).filter(|current| contexts.contains(current));
         self.0["apiVersion"] = "v1".into();
         self.0["kind"] = "Config".into();
         self.set(CLUSTERS, &name, new.cluster.clone());
@@ -65,31 +58,17 @@ impl Document {
         context
     }
 
-    /// Removes the entries, and all contexts of that cluster. Returns the context that has become current instead of one of those.
-    pub fn remove_marked(&mut self, id: &str) -> Option<String> {
-        let (name, mark) = self.find_mark(id)?;
+    /// Removes the entries, and all contexts of that cluster. Returns whether one of those was current.
+    ///
+    /// As with `kubectl config delete-context`, `current-context` keeps the name. Without one, kubectl would take the current
+    /// context of the next file, and Coracle's commands would take the server on this machine.
+    pub fn remove_marked(&mut self, id: &str) -> bool {
+        let Some((name, _)) = self.find_mark(id) else { return false };
         let contexts = self.contexts_of(&name);
         contexts.iter().for_each(|context| self.remove(CONTEXTS, context));
         self.remove(CLUSTERS, &name);
         self.remove(USERS, &name);
-        let previous = mark.previous_context.filter(|previous| self.find(CONTEXTS, previous).is_some());
-        let is_removed = |context: Option<&str>| context.is_some_and(|context| contexts.iter().any(|it| it == context));
-        for (other, mut mark) in self.marks().collect::<Vec<_>>() {
-            if is_removed(mark.previous_context.as_deref()) {
-                mark.previous_context.clone_from(&previous);
-                self.set_mark(&other, &mark);
-            }
-        }
-        if !is_removed(self.current_context()) {
-            return None;
-        }
-        self.0[CURRENT] = previous.clone().unwrap_or_default().into();
-        previous
-    }
-
-    pub fn is_current_context_marked(&self) -> bool {
-        let is_current = |context: &String| Some(context.as_str()) == self.current_context();
-        self.marks().any(|(name, _)| self.contexts_of(&name).iter().any(is_current))
+        contexts.iter().any(|context| Some(context.as_str()) == self.current_context())
     }
 
     pub fn is_in_created_file(&self, id: &str) -> bool {
@@ -157,24 +136,24 @@ mod tests {
 
         assert_eq!(document.add_marked(&marked("dev"), false), "coracle-dev-2");
         assert_eq!(document.add_marked(&marked("dev"), false), "coracle-dev-2");
-        assert!(document.is_current_context_marked());
-        assert_eq!(document.remove_marked("dev").as_deref(), Some("coracle-dev"));
+        assert!(document.remove_marked("dev"));
 
+        assert_eq!(document.current_context(), Some("coracle-dev-2"));
+        document.set_current_context("coracle-dev");
         assert_eq!(document, before);
-        assert!(!document.is_current_context_marked());
     }
 
     #[test]
-    fn the_users_context_becomes_current_again_in_whichever_order_clusters_are_removed() {
+    fn a_removal_selects_no_other_context() {
         for order in [["a", "b"], ["b", "a"]] {
-            let before = Document::parse(USERS_FILE.as_bytes()).unwrap();
-            let mut document = before.clone();
+            let mut document = Document::parse(USERS_FILE.as_bytes()).unwrap();
             document.add_marked(&marked("a"), false);
             document.add_marked(&marked("b"), false);
 
-            order.iter().for_each(|id| drop(document.remove_marked(id)));
-
-            assert_eq!(document, before, "{order:?}");
+            for id in order {
+                assert_eq!(document.remove_marked(id), id == "b");
+                assert_eq!(document.current_context(), Some("coracle-b"), "{order:?}");
+            }
         }
     }
 
