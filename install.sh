@@ -1231,7 +1231,11 @@ print_next_steps() {
 	coracle=coracle
 	[ "$(command -v coracle)" = "$BIN" ] || coracle=$(shell_word "$BIN")
 	coracle=${coracle% }
-	[ "$DATA_DIR" = /var/lib/coracle ] || coracle="CORACLE_DATA_DIR=$(shell_word "$DATA_DIR")$coracle"
+	# Beside a context of another cluster, a command that changes something needs a choice.
+	sudo_home=$(awk -F: -v user="${SUDO_USER:-}" '$1 == user { print $6; exit }' /etc/passwd)
+	if [ "$DATA_DIR" != /var/lib/coracle ] || [ -e "${HOME:-}/.kube/config" ] || [ -e "${SUDO_HOME:-$sudo_home}/.kube/config" ]; then
+		coracle="CORACLE_DATA_DIR=$(shell_word "$DATA_DIR")$coracle"
+	fi
 	[ -z "${KUBECONFIG:-}" ] || coracle="-u KUBECONFIG $coracle"
 	case $coracle in -u* | CORACLE_DATA_DIR=*) coracle="env $coracle" ;; esac
 	[ -z "${SUDO_USER:-}" ] || [ "$SUDO_USER" = root ] || coracle="sudo $coracle"
