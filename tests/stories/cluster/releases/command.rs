@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::super::hosts::{Cluster, Role};
 use super::super::upgrade::fleet::{AGENTS, Fleet, SERVERS};
 use super::super::upgrade::publisher::Publisher;
-use super::super::upgrade::{add, restarts, upgrade};
+use super::super::upgrade::{add, agents, restarts, upgrade};
 use super::served::{self, items, pod, read};
 use super::stored::{self, Resources};
 use super::workloads::{self, Inventory};
@@ -60,6 +60,12 @@ fn a_cluster_of_the_previous_release_is_upgraded_rolled_back_upgraded_and_finali
     }
     assert_eq!(restarts(&fleet.cluster), restarts_before, "a machine has restarted for the new version");
     fleet.finish();
+}
+
+#[test]
+#[ignore = "needs the binary of the last release in PREVIOUS_BIN: tests/run previous-release"]
+fn the_previous_release_returns_if_no_agent_reaches_the_new_server() {
+    agents::a_server_that_no_agent_reaches_is_taken_back(&Publisher::after(super::previous_binary()));
 }
 
 /// The updates make the controllers visit each workload. They have done so when the workloads created afterwards are ready.

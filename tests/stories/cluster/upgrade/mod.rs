@@ -4,9 +4,11 @@
 //! # Layout
 //! - `publisher`: signed releases
 //! - `slips`: invalid settings, repeated commands, and a link that fails
+//! - `agents`: agents that do not return to a server on trial
 //! - `fleet`: five machines under load
 //! - `faults`, `container`: the stories of those machines, and of process 1
 
+pub mod agents;
 mod container;
 mod faults;
 pub mod fleet;
