@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use coracle_common::dns::resolv_conf::ResolvConf;
 use coracle_common::dns::wire;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::CNAME;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
@@ -18,10 +20,11 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use super::server::Shared;
 use super::zone::TTL;
 
-/// The search of a pod continues after this time. It allows for one lost packet, and is below the 5 s after which resolvers give up.
-pub(super) const TIMEOUT: Duration = Duration::from_millis(3500);
-/// A search domain that is silent for this time counts as capturing the name, because only the pod would wait for it.
-const CAPTURE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The search of a pod continues after this time, which is below the 5 s after which resolvers give up.
+pub(super) const TIMEOUT: Duration = Duration::from_millis(4500);
+/// A search domain that is silent for this time counts as failing. It allows for the slowest exchange that the relay accepts, and for
+/// a lost packet or a dead first server. None of these may end a search that would reach the domains of a pod's `dnsConfig`.
+const CAPTURE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The labels below the cluster's domain that hold its Services and pods.
 const SUBZONES: [&str; 2] = ["svc", "pod"];
 
@@ -68,8 +71,11 @@ impl Search {
     /// musl also ends a search at an empty response or an error. The type is fixed, because A and AAAA must get the same verdict,
     /// and dnsmasq denies the types that its wildcard lacks.
     async fn is_captured(&self, shared: &Shared) -> bool {
+        let mut lookups = FuturesUnordered::new();
         for name in &self.expansions {
-            let response = shared.lookup(name, RecordType::A).await;
+            lookups.push(shared.lookup(name, RecordType::A));
+        }
+        while let Some(response) = lookups.next().await {
             if response.is_some_and(|response| response.metadata.response_code != ResponseCode::NXDomain) {
                 return true;
             }
@@ -110,7 +116,7 @@ fn has_data(response: &Message, kind: RecordType) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::Ordering;
+    use std::sync::atomic::{AtomicBool, Ordering};
 
     use hickory_proto::rr::RecordType::{A, AAAA, TXT};
 
@@ -123,6 +129,8 @@ mod tests {
     const HOST: &str = "search plain.test Home.test";
 
     fn upstream(query: &Message, _: bool) -> Option<Message> {
+        static HAS_LOST: [AtomicBool; 2] = [AtomicBool::new(false), AtomicBool::new(false)];
+        let loses = |domain: usize| !HAS_LOST[domain].swap(true, Ordering::Relaxed);
         let question = &query.queries[0];
         let empty = |code| wire::response(query, code);
         Some(match wire::text(&question.name).as_str() {
@@ -139,6 +147,8 @@ mod tests {
             }
             name if name.ends_with(".home.test.") && question.query_type == A => with_address(query, WILDCARD),
             name if name.ends_with(".silent.test.") => return None,
+            name if name.ends_with(".slow.test.") && loses(0) => return None,
+            name if name.ends_with(".late.test.") && loses(1) => return None,
             name if name.ends_with(".signed.test.") => empty(ResponseCode::NoError),
             _ => empty(ResponseCode::NXDomain),
         })
@@ -232,6 +242,7 @@ mod tests {
             ("search home.test\noptions ndots:2", true),
             ("search signed.test", true),
             ("search silent.test", true),
+            ("search slow.test late.test", false),
         ] {
             let pod = Pod::on(host);
             let response = pod.query("www.example.test.cluster.local.", A).await;
