@@ -5,6 +5,7 @@
 //! itself are never diverted, because they carry the overlay.
 //!
 //! An endpoint can arrive before its Node, or before the path to that node. It is withheld meanwhile if it may need encryption.
+//! The same holds while a node changes its address, and its Node, its path and its pods do not agree yet.
 
 use std::net::IpAddr;
 
@@ -13,6 +14,7 @@ use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_common::overlay::OverlayBackend;
 use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 
 use crate::nodes::Node;
 use crate::overlay::encryption::Scope;
@@ -20,14 +22,14 @@ use crate::overlay::paths::{Encryption, Path, PeerPath};
 use crate::overlay::plan::overlay_address;
 
 /// The own address of a node, and its address of the same family on the overlay.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Detour {
     pub address: IpAddr,
     pub overlay: IpAddr,
 }
 
 /// The addresses that are replaced. It has no node while this one reaches its peers at their own.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Detours {
     pub(crate) by_node: OrdMap<String, Vec<Detour>>,
     /// The addresses that several nodes have.
@@ -39,23 +41,47 @@ pub struct Detours {
 }
 
 /// What shows whether an address may still get a detour.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Overlay {
     pub pod_ranges: PodRanges,
     scope: Scope,
     own_addresses: Vec<IpAddr>,
     /// The nodes that are known to have a detour, or to need none.
     decided: OrdSet<String>,
+    /// Those of the other nodes that have a path.
+    addresses: OrdMap<String, Addresses>,
 }
 
-/// The cluster's ranges on an overlay, whose addresses never get a detour.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The addresses that the pods of a node can have, according to its Node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Addresses {
+    machine: Vec<IpAddr>,
+    pods: PodRanges,
+}
+
+/// Ranges on an overlay, whose addresses never get a detour.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "Vec<String>", try_from = "Vec<String>")]
 pub struct PodRanges(pub Vec<IpNet>);
 
 impl PodRanges {
     /// Whether one of them has the address.
     pub fn contains(&self, ip: IpAddr) -> bool {
         self.0.iter().any(|range| range.contains(&ip))
+    }
+}
+
+impl From<PodRanges> for Vec<String> {
+    fn from(ranges: PodRanges) -> Self {
+        ranges.0.iter().map(ToString::to_string).collect()
+    }
+}
+
+impl TryFrom<Vec<String>> for PodRanges {
+    type Error = ipnet::AddrParseError;
+
+    fn try_from(texts: Vec<String>) -> Result<Self, Self::Error> {
+        texts.iter().map(|text| text.parse()).collect::<Result<_, _>>().map(Self)
     }
 }
 
@@ -71,11 +97,18 @@ impl Detours {
         self.overlay.as_ref().is_some_and(|overlay| !overlay.pod_ranges.contains(ip))
     }
 
-    /// Whether packets to this address of a node need encryption, while it is unknown what provides that.
-    pub(crate) fn withholds(&self, node: &str, ip: IpAddr) -> bool {
-        let Some(overlay) = &self.overlay else { return false };
+    /// Whether an endpoint on a node must wait, because it could be reached in clear or on another machine.
+    ///
+    /// Only the primary address of a pod (`is_of_pod`) has to agree with the Node. Other endpoints may name any address for good.
+    pub(crate) fn withholds(&self, node: &str, ip: IpAddr, is_of_pod: bool) -> bool {
+        let Some(overlay) = self.overlay.as_ref().filter(|_| self.may_replace(ip)) else { return false };
         let is_covered = |own: &IpAddr| own.is_ipv6() == ip.is_ipv6() && overlay.scope.covers(*own, ip);
-        self.may_replace(ip) && !overlay.decided.contains(node) && overlay.own_addresses.iter().any(is_covered)
+        let needs_encryption = overlay.own_addresses.iter().any(is_covered);
+        let lacks_ip = |known: &Addresses| !known.machine.contains(&ip) && !known.pods.contains(ip);
+        if is_of_pod && overlay.addresses.get(node).is_some_and(lacks_ip) {
+            return needs_encryption || self.by_node.contains_key(node);
+        }
+        needs_encryption && !overlay.decided.contains(node)
     }
 
     /// Whether a machine that responds at this address of a node may be another one.
@@ -97,6 +130,7 @@ pub(crate) struct Tracker {
     /// This node's addresses at the start, which count until its Node is known.
     first_addresses: Vec<IpAddr>,
     nodes: OrdMap<String, Vec<Detour>>,
+    addresses: OrdMap<String, Addresses>,
     /// The nodes that still run k3s, which get no path.
     pending: OrdSet<String>,
     /// What the list in progress has not shown yet.
@@ -114,6 +148,7 @@ impl Tracker {
             pod_ranges: None,
             first_addresses,
             nodes: OrdMap::new(),
+            addresses: OrdMap::new(),
             pending: OrdSet::new(),
             unseen: OrdSet::new(),
             current: Detours::default(),
@@ -130,6 +165,7 @@ impl Tracker {
             Event::Synced => {
                 let gone = std::mem::take(&mut self.unseen);
                 self.nodes.retain(|name, _| !gone.contains(name));
+                self.addresses.retain(|name, _| !gone.contains(name));
                 self.pending.retain(|name| !gone.contains(name));
                 true
             }
@@ -142,10 +178,15 @@ impl Tracker {
                 } else {
                     self.pending.remove(&object.name)
                 };
-                self.nodes.insert(object.name.clone(), detours.clone()) != Some(detours) || is_pending_changed
+                let machine = [node.internal_ips, node.external_ips].concat();
+                let addresses = Addresses { machine, pods: PodRanges(node.pod_cidrs) };
+                let has_moved = self.addresses.insert(object.name.clone(), addresses.clone()) != Some(addresses);
+                let are_detours_changed = self.nodes.insert(object.name.clone(), detours.clone()) != Some(detours);
+                are_detours_changed || has_moved || is_pending_changed
             }
             Event::Deleted(object) => {
                 self.pending.remove(&object.name);
+                self.addresses.remove(&object.name);
                 self.nodes.remove(&object.name).is_some()
             }
         }
@@ -186,9 +227,19 @@ impl Tracker {
         } else {
             own.iter().map(|detour| detour.address).collect()
         };
-        let with_path = paths.keys().filter(|name| self.nodes.get(*name).is_some_and(|peer| !peer.is_empty()));
-        let decided = with_path.chain(&self.pending).chain([&self.own_name]).cloned().collect();
-        Some(Overlay { pod_ranges, scope: self.scope, own_addresses, decided })
+        let mut decided: OrdSet<String> = self.pending.iter().chain([&self.own_name]).cloned().collect();
+        let mut addresses = OrdMap::new();
+        for (name, path) in paths {
+            let Some((detours, known)) = self.nodes.get(name).zip(self.addresses.get(name)) else { continue };
+            // With `wireguard-native`, a path may lead to the address of a NAT, and is always encrypted.
+            let is_outdated =
+                self.backend == OverlayBackend::Vxlan && path.address.is_some_and(|ip| !known.machine.contains(&ip));
+            if !detours.is_empty() && !is_outdated {
+                decided.insert(name.clone());
+            }
+            addresses.insert(name.clone(), known.clone());
+        }
+        Some(Overlay { pod_ranges, scope: self.scope, own_addresses, decided, addresses })
     }
 
     /// Traffic to the pods of a node's own network then shares the encryption. With the backend `wireguard-native`, a peer of an
@@ -247,14 +298,16 @@ pub(crate) mod tests {
 
     /// The pod ranges are numbered in the order of [`NODES`].
     pub fn events() -> impl Iterator<Item = Event> {
-        NODES.into_iter().enumerate().map(|(number, (name, address))| {
-            let node = json!({
-                "spec": {"podCIDR": format!("10.42.{number}.0/24")},
-                "status": {"addresses": [{"type": "InternalIP", "address": address}]},
-            });
-            let json = node.to_string().into();
-            Event::Applied(RawObject { namespace: String::new(), name: name.into(), uid: String::new(), json })
-        })
+        NODES.into_iter().enumerate().map(|(number, (name, address))| applied(name, number, address))
+    }
+
+    fn applied(name: &str, number: usize, address: &str) -> Event {
+        let node = json!({
+            "spec": {"podCIDR": format!("10.42.{number}.0/24")},
+            "status": {"addresses": [{"type": "InternalIP", "address": address}]},
+        });
+        let json = node.to_string().into();
+        Event::Applied(RawObject { namespace: String::new(), name: name.into(), uid: String::new(), json })
     }
 
     fn tracker(backend: OverlayBackend) -> Tracker {
@@ -302,14 +355,14 @@ pub(crate) mod tests {
     #[test]
     fn only_what_may_need_encryption_is_withheld() {
         let [unknown, ..] = joining();
-        assert!(unknown.withholds("vps", ip("198.51.100.1")));
+        assert!(unknown.withholds("vps", ip("198.51.100.1"), false));
         for (node, address) in [("vps", "10.42.4.7"), ("home", "192.168.1.11"), ("here", "198.51.100.1")] {
-            assert!(!unknown.withholds(node, ip(address)), "{address} on {node}");
+            assert!(!unknown.withholds(node, ip(address), true), "{address} on {node}");
         }
         let mut tracker = tracker(OverlayBackend::Vxlan);
         let withholds = |tracker: &mut Tracker| {
             tracker.update(&OrdMap::new());
-            tracker.current.withholds("k3s", ip("198.51.100.9"))
+            tracker.current.withholds("k3s", ip("198.51.100.9"), true)
         };
         assert!(!withholds(&mut tracker), "there is no overlay");
         tracker.pod_ranges = Some(PodRanges(Vec::new()));
@@ -325,6 +378,30 @@ pub(crate) mod tests {
             json,
         }));
         assert!(!withholds(&mut tracker), "flannel cannot encrypt");
+    }
+
+    #[test]
+    fn a_pod_on_a_host_that_moves_is_withheld_until_its_node_and_its_path_agree() {
+        let (old, new) = ("192.168.1.11", "203.0.113.7");
+        let mut tracker = tracker(OverlayBackend::Vxlan);
+        // The node's range lies outside those that this node has started with.
+        tracker.pod_ranges = Some(PodRanges(vec!["10.42.0.0/24".parse().unwrap()]));
+        let private = OrdMap::from([entry("home", Path::Direct, old)]);
+        let before = tracker.update(&private).unwrap();
+        assert!(before.withholds("home", ip(new), true));
+        assert!(!before.withholds("home", ip(new), false), "a manual endpoint may have any address");
+        assert!(!before.withholds("home", ip("192.168.1.12"), true), "the pair stays private");
+
+        assert!(tracker.take(&applied("home", 2, new)));
+        assert!(tracker.update(&private).unwrap().withholds("home", ip(new), true));
+
+        let (name, path) = entry("home", Path::Direct, new);
+        let path = PeerPath { encryption: Some(Encryption::Wireguard), needs_encryption: true, ..path };
+        let after = tracker.update(&[(name, path)].into()).unwrap();
+        assert_eq!(after.resolve("home", ip(new)), ip("10.42.2.1"));
+        for (address, is_withheld) in [(new, false), (old, true), ("10.42.2.7", false)] {
+            assert_eq!(after.withholds("home", ip(address), true), is_withheld, "{address}");
+        }
     }
 
     #[test]

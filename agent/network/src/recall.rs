@@ -19,6 +19,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 use tokio_util::sync::DropGuard;
 
+use super::detours::Detours;
 use super::mailbox::{Inbox, Mailbox, mailbox};
 use super::nodes::Node;
 
@@ -28,6 +29,8 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(300);
 const MAX_DEBOUNCE_DELAY: Duration = Duration::from_secs(2);
 /// Below `DATA/agent`.
 pub(crate) const FOLDER: &str = "net";
+/// Below `DATA/agent`. The detours follow from the paths, which no object shows.
+const DETOURS_FILE: &str = "detours.json";
 /// Marks a complete collection. It holds the least number of objects, which reveals a lost file.
 const COMPLETE: &str = "complete";
 const TEMPORARY: &str = "new";
@@ -169,6 +172,18 @@ pub fn node_address(agent_dir: &Path, name: &str) -> Option<IpAddr> {
     let files = stored(&agent_dir.join(FOLDER), &NODES);
     let node = files.iter().filter_map(|json| Node::parse(json).ok()).find(|node| node.name == name)?;
     node.internal_ips.first().copied()
+}
+
+/// The detours that were last recorded.
+pub(crate) fn detours(agent_dir: &Path) -> Option<Detours> {
+    serde_json::from_slice(&std::fs::read(agent_dir.join(DETOURS_FILE)).ok()?).ok()
+}
+
+/// Records the detours for the stand-in of the cluster DNS, and for the next start. Blocking.
+pub(crate) fn record_detours(agent_dir: &Path, detours: &Detours) {
+    if let Err(error) = super::ipam::write_by_rename(&agent_dir.join(DETOURS_FILE), detours) {
+        tracing::warn!(%error, "failed to record the detours for the cluster DNS");
+    }
 }
 
 /// The objects of a collection that was listed completely. Changes nothing on disk.

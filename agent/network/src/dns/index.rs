@@ -64,6 +64,8 @@ pub struct Endpoint {
     pub ip: IpAddr,
     /// `nodeName`.
     pub node: Option<Box<str>>,
+    /// It has the primary address of a pod, because a selector has chosen it.
+    pub is_of_pod: bool,
 }
 
 /// What a name has for a query type.
@@ -146,7 +148,7 @@ pub struct Index {
     reverse: HashMap<IpAddr, OrdSet<String>>,
     /// Addresses of the responder.
     own: Vec<IpAddr>,
-    /// A stand-in has none.
+    /// Without them, every name leads to the address in its object.
     pub(super) detours: Option<watch::Receiver<Detours>>,
 }
 
@@ -259,8 +261,14 @@ impl Index {
         }
     }
 
-    fn address_of(&self, endpoint: &Endpoint) -> IpAddr {
-        endpoint.node.as_deref().map_or(endpoint.ip, |node| self.unambiguous(node, endpoint.ip))
+    /// The address that the service proxy would use, if any. A client that got the node's own address would send in clear before the
+    /// kernel diverts it, and always from the host's network, to an unlisted port, or within a subnet of this machine.
+    fn address_of(&self, endpoint: &Endpoint) -> Option<IpAddr> {
+        let Some((node, detours)) = endpoint.node.as_deref().zip(self.detours.as_ref()) else {
+            return Some(endpoint.ip);
+        };
+        let detours = detours.borrow();
+        (!detours.withholds(node, endpoint.ip, endpoint.is_of_pod)).then(|| detours.resolve(node, endpoint.ip))
     }
 
     /// The node that has an address.
@@ -349,7 +357,7 @@ impl Index {
             return if target.parse::<IpAddr>().is_ok() { Answer::NoName } else { Answer::Alias(target.clone()) };
         }
         let headless = self.slices_of(&key).filter(|_| found.ips.is_empty());
-        let ips = headless.flat_map(|slice| &slice.endpoints).map(|endpoint| self.address_of(endpoint));
+        let ips = headless.flat_map(|slice| &slice.endpoints).filter_map(|endpoint| self.address_of(endpoint));
         let mut ips = ips.chain(found.ips.iter().copied()).peekable();
         match kind {
             // A headless Service without any endpoint has no name, as with CoreDNS.
@@ -372,7 +380,7 @@ impl Index {
         let mut ips = slices
             .flat_map(|slice| &slice.endpoints)
             .filter(|endpoint| endpoint.host == host)
-            .map(|endpoint| self.address_of(endpoint))
+            .filter_map(|endpoint| self.address_of(endpoint))
             .peekable();
         if ips.peek().is_none() {
             return Answer::NoName;
@@ -417,9 +425,10 @@ impl Index {
             let ports: Vec<u16> = slice.ports.iter().filter(|port| wanted(port)).map(|port| port.port).collect();
             let is_wanted = |host: &str| !ports.is_empty() && only.is_none_or(|only| only == host);
             for endpoint in slice.endpoints.iter().filter(|endpoint| is_wanted(&endpoint.host)) {
+                let Some(ip) = self.address_of(endpoint) else { continue };
                 let target = targets.entry(self.endpoint_name(key, &endpoint.host)).or_default();
                 target.0.extend(ports.iter().take(room));
-                target.1.insert(self.address_of(endpoint));
+                target.1.insert(ip);
                 room = room.saturating_sub(ports.len());
                 if room == 0 {
                     return targets;
@@ -554,7 +563,7 @@ mod tests {
         assert_eq!(query(&index, target, Kind::Srv), Answer::Data(vec![server]));
         assert_eq!(query(&index, "fd42-1--0.db.n.svc.cluster.local", Kind::Aaaa), ips(&["fd42:1::"]));
         index.set_service(&key("bare"), Some(Service::default()));
-        let endpoints = vec![Endpoint { host: "a".to_owned(), ip: addresses[0], node: None }];
+        let endpoints = vec![Endpoint { host: "a".to_owned(), ip: addresses[0], node: None, is_of_pod: false }];
         index.set_slice(&key("bare-1"), Some(Slice { service: "bare".into(), endpoints, ports: Vec::new() }));
         assert_eq!(query(&index, "bare.n.svc.cluster.local", Kind::Srv), ips(&[]));
         index.set_service(&key("ip"), Some(Service { external_name: Some("192.0.2.1".into()), ..Service::default() }));
@@ -572,13 +581,29 @@ mod tests {
         index.set_node("home", vec!["192.168.1.11".parse().unwrap()]);
         let (detours, receiver) = watch::channel(crate::detours::tests::relayed());
         index.detours = Some(receiver);
-        let all = ips(&["10.42.1.1", "10.42.1.7", "192.168.1.10", "198.51.100.1"]);
+        let all = ips(&["10.42.1.1", "10.42.1.7", "10.42.4.1", "192.168.1.10"]);
         assert_eq!(query(&index, "db.n.svc.cluster.local", Kind::A), all);
         assert_eq!(query(&index, "_sql._tcp.db.n.svc.cluster.local", Kind::A), all);
         assert_eq!(query(&index, "far.db.n.svc.cluster.local", Kind::A), ips(&["10.42.1.1"]));
         assert_eq!(index.node("home"), Some(vec!["10.42.2.1".parse().unwrap()]));
         detours.send_replace(Detours::default());
         assert_eq!(query(&index, "far.db.n.svc.cluster.local", Kind::A), ips(&["192.168.1.10"]));
+    }
+
+    #[test]
+    fn no_name_of_an_endpoint_leads_past_the_encryption() {
+        let mut index = index();
+        let slice = r#"{"metadata":{"labels":{"kubernetes.io/service-name":"db"}},"ports":[{"name":"sql","port":5432}],
+            "endpoints":[{"addresses":["198.51.100.1"],"nodeName":"vps"},{"addresses":["203.0.113.9"]}]}"#;
+        index.set_slice(&key("db-x"), Slice::parse(slice.as_bytes()).unwrap());
+        index.set_node("vps", vec!["198.51.100.1".parse().unwrap()]);
+        let expected: [&[&str]; 3] = [&["203.0.113.9"], &["203.0.113.9"], &["10.42.4.1", "203.0.113.9"]];
+        for (detours, expected) in crate::detours::tests::joining().into_iter().zip(expected) {
+            index.detours = Some(watch::channel(detours).1);
+            assert_eq!(query(&index, "db.n.svc.cluster.local", Kind::A), ips(expected));
+            assert_eq!(query(&index, "_sql._tcp.db.n.svc.cluster.local", Kind::A), ips(expected));
+            assert_eq!(index.node("vps"), Some(vec!["198.51.100.1".parse().unwrap()]));
+        }
     }
 
     #[test]
@@ -601,7 +626,12 @@ mod tests {
             index.set_service(&key("wide"), Some(Service::parse(br#"{"spec":{"clusterIP":"None"}}"#).unwrap()));
             let ports = (1..=ports).map(|port| Port { name: String::new(), protocol: "tcp".into(), port }).collect();
             let endpoints = (0..endpoints)
-                .map(|n| Endpoint { host: format!("h{n}"), ip: Ipv4Addr::from_bits(n).into(), node: None })
+                .map(|n| Endpoint {
+                    host: format!("h{n}"),
+                    ip: Ipv4Addr::from_bits(n).into(),
+                    node: None,
+                    is_of_pod: false,
+                })
                 .collect();
             index.set_slice(&key("wide-1"), Some(Slice { service: "wide".into(), endpoints, ports }));
             let labels = ["wide", "n", "svc", "cluster", "local"].map(str::to_owned);

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use serde::Deserialize;
 
 use super::index::{Endpoint, Port, Service, Slice};
+use crate::proxy::model::{LABEL_SERVICE_NAME, lists_pods};
 
 /// The host name that an endpoint without one gets.
 fn dashed(ip: IpAddr) -> String {
@@ -102,9 +103,9 @@ impl Slice {
     /// Reads an EndpointSlice; `None` when it belongs to no Service.
     pub fn parse(json: &[u8]) -> Result<Option<Self>, serde_json::Error> {
         let raw: RawSlice = coracle_apimachinery::json::from_slice(json)?;
-        let Some(service) = raw.metadata.labels.unwrap_or_default().remove("kubernetes.io/service-name") else {
-            return Ok(None);
-        };
+        let mut labels = raw.metadata.labels.unwrap_or_default();
+        let Some(service) = labels.remove(LABEL_SERVICE_NAME) else { return Ok(None) };
+        let is_of_pod = lists_pods(&labels);
         let mut endpoints = Vec::new();
         for raw in raw.endpoints.unwrap_or_default() {
             let ready = raw.conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
@@ -114,6 +115,7 @@ impl Slice {
                 host: host.clone().unwrap_or_else(|| dashed(ip)),
                 ip,
                 node: raw.node.clone(),
+                is_of_pod,
             }));
         }
         Ok(Some(Self { service, endpoints, ports: ports(raw.ports) }))

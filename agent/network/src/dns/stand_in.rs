@@ -121,6 +121,8 @@ fn load(settings: &Settings) -> Arc<Shared> {
             recall::replay(objects).for_each(|event| updater.take(source, event));
         }
     }
+    let detours = recall::detours(&settings.agent_dir);
+    updater.shared.index.write().detours = detours.map(|detours| tokio::sync::watch::channel(detours).1);
     for pod in ipam::stored_attachments(&settings.agent_dir.join("ipam")) {
         updater.shared.clients.set(&pod.uid, Some(&pod));
     }

@@ -207,6 +207,24 @@ async fn queries_that_wait_for_upstream_and_open_connections_pass_to_the_stand_i
 }
 
 #[tokio::test]
+async fn the_stand_in_keeps_the_detours() {
+    let upstream = FakeServer::start(|_, _| None).address;
+    let machine = Machine::new(upstream).await;
+    let (root, recorded) = (machine.config.agent_dir.join(recall::FOLDER), CancellationToken::new());
+    let (recorder, _) = recall::recall(&root, &[recall::NODES], recorded.clone().drop_guard()).unwrap();
+    let node = object("", "vps", r#""status":{"addresses":[{"type":"InternalIP","address":"198.51.100.1"}]}"#);
+    recall::replay(vec![node]).for_each(|event| recorder.send(recall::Input::Event(0, event)));
+    drop(recorder);
+    recorded.cancelled().await;
+    let [.., mut detours] = crate::detours::tests::joining();
+    detours.shared.insert("198.51.100.1".parse().unwrap());
+    recall::record_detours(&machine.config.agent_dir, &detours);
+    assert_eq!(recall::detours(&machine.config.agent_dir), Some(detours));
+    machine.running(upstream).await.stop().await;
+    assert_eq!(response(&machine.send("vps.").await).await, "10.42.4.1");
+}
+
+#[tokio::test]
 async fn the_stand_in_serves_until_its_successor_has_listed_and_again_if_that_one_ends_early() {
     let upstream = FakeServer::start(|_, _| None).address;
     let machine = Machine::new(upstream).await;

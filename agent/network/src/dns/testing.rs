@@ -36,8 +36,9 @@ pub fn index() -> Index {
         index.set_service(&key(name), Some(Service { external_name: Some(target.into()), ..Service::default() }));
     }
     index.set_service(&key("many"), Some(Service::default()));
-    let endpoints =
-        (0..100).map(|n| Endpoint { host: format!("h{n}"), ip: IpAddr::from([10, 42, 0, n]), node: None }).collect();
+    let endpoints = (0..100)
+        .map(|n| Endpoint { host: format!("h{n}"), ip: IpAddr::from([10, 42, 0, n]), node: None, is_of_pod: false })
+        .collect();
     index.set_slice(&key("many-1"), Some(Slice { service: "many".into(), endpoints, ports: Vec::new() }));
     index
 }

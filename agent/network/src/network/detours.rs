@@ -1,26 +1,31 @@
 //! Keeps the node's detours current, and passes them to the parts that use the addresses of other nodes.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::defaults;
 use coracle_tasks::Task;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{Inner, Network};
-use crate::detours::{PodRanges, Tracker};
+use crate::detours::{Detours, PodRanges, Tracker};
 use crate::overlay::encryption::Policy;
 use crate::reachability::Reachability;
 use crate::scrapers::Consent;
-use crate::{diagnosis, proxy};
+use crate::{diagnosis, proxy, recall};
 
 /// The watches and the task that follows the paths share it.
 pub(super) struct DetourPublisher {
     network: Network,
     reachability: Arc<Mutex<Reachability>>,
     tracker: Mutex<Tracker>,
+    /// The detours of the cluster DNS. They are those of the last process until this one has its paths.
+    pub for_names: watch::Sender<Detours>,
+    has_paths: AtomicBool,
 }
 
 impl DetourPublisher {
@@ -30,13 +35,18 @@ impl DetourPublisher {
         }
         let config = &network.inner.config;
         let tracker = Mutex::new(Tracker::new(config.node_name.clone(), config.backend, config.node_ips.clone()));
-        let publisher = Arc::new(Self { network, reachability, tracker });
+        let recalled = recall::detours(&config.agent_dir);
+        let (for_names, has_paths) = Default::default();
+        let publisher = Arc::new(Self { network, reachability, tracker, for_names, has_paths });
         // The service proxy must know what to withhold even if no Node ever arrives.
         publisher.publish();
+        publisher.for_names.send_replace(recalled.unwrap_or_else(|| publisher.network.inner.detours.borrow().clone()));
         let task = Task::Overlay.until(shutdown).about("detours").may_return();
         coracle_tasks::spawn(task.run(publisher.clone(), Self::follow_paths));
         let task = Task::Overlay.until(shutdown).about("relayed nodes").may_return();
         coracle_tasks::spawn(task.run(publisher.clone(), Self::record_relayed));
+        let task = Task::Overlay.until(shutdown).about("recorded detours").may_return();
+        coracle_tasks::spawn(task.run(publisher.clone(), Self::record_detours));
         publisher
     }
 
@@ -46,6 +56,7 @@ impl DetourPublisher {
             inner.config.paths.known().await;
         }
         let mut paths = self.network.paths();
+        self.has_paths.store(true, Ordering::Release);
         self.publish();
         if let Some(proxy) = &inner.threads.proxy {
             proxy.send(proxy::Input::DetoursKnown);
@@ -70,6 +81,16 @@ impl DetourPublisher {
                 let agent_dir = self.network.inner.config.agent_dir.clone();
                 let _ = coracle_tasks::spawn_blocking(move || diagnosis::publish_relayed(&agent_dir, &relayed)).await;
             }
+        }
+    }
+
+    async fn record_detours(self: Arc<Self>) {
+        let mut changes = self.for_names.subscribe();
+        changes.mark_changed();
+        while changes.changed().await.is_ok() {
+            let detours = changes.borrow_and_update().clone();
+            let agent_dir = self.network.inner.config.agent_dir.clone();
+            let _ = coracle_tasks::spawn_blocking(move || recall::record_detours(&agent_dir, &detours)).await;
         }
     }
 
@@ -101,11 +122,16 @@ impl DetourPublisher {
         let has_overlay = config.backend.port().is_some() && !threads.cni.as_ref().is_some_and(|cni| cni.is_active());
         tracker.pod_ranges = has_overlay.then(|| PodRanges(config.cluster_cidrs.clone()));
         let changed = tracker.update(&self.network.paths().borrow());
-        let Some(detours) = changed else { return };
-        self.reachability.lock().set_detours(detours.clone());
-        if let Some(proxy) = &threads.proxy {
-            proxy.send(proxy::Input::Detours(detours.clone()));
+        if let Some(detours) = changed {
+            self.reachability.lock().set_detours(detours.clone());
+            if let Some(proxy) = &threads.proxy {
+                proxy.send(proxy::Input::Detours(detours.clone()));
+            }
+            self.network.inner.detours.send_replace(detours);
         }
-        self.network.inner.detours.send_replace(detours);
+        let current = self.network.inner.detours.borrow();
+        if self.has_paths.load(Ordering::Acquire) && *current != *self.for_names.borrow() {
+            self.for_names.send_replace(current.clone());
+        }
     }
 }

@@ -135,7 +135,8 @@ impl Network {
         if parts.dns {
             // Without the proxy nothing rewrites the port, unless its tables are left from an earlier run.
             let ports = if parts.service_proxy { &[dns::LISTEN_PORT][..] } else { &[dns::LISTEN_PORT, dns::PORT] };
-            let objects = dns::Objects { client: client.clone(), events, recalled, recorded, detours: self.detours() };
+            let detours = detours.for_names.subscribe();
+            let objects = dns::Objects { client: client.clone(), events, recalled, recorded, detours };
             let responder = dns::start(dns::Settings::of(config), ports, objects, config.findings.clone(), shutdown);
             for pod in super::pods::attachments(&self.inner.ipam.lock(), self.inner.threads.cni.as_deref()) {
                 responder.clients.set(&pod.uid, Some(&pod));

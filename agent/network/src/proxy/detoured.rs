@@ -139,7 +139,10 @@ mod tests {
         let ports = json!([{"port": 53, "protocol": "UDP"}]);
         let service = json!({"spec": {"clusterIP": "10.43.0.5", "ports": ports}});
         let slice = json!({
-            "metadata": {"namespace": "default", "labels": {"kubernetes.io/service-name": "s"}},
+            "metadata": {"namespace": "default", "labels": {
+                "kubernetes.io/service-name": "s",
+                "endpointslice.kubernetes.io/managed-by": "endpointslice-controller.k8s.io",
+            }},
             "addressType": "IPv4", "ports": ports, "endpoints": endpoints,
         });
         plan.set_service(&key(), Service::parse(service.to_string().as_bytes()).unwrap());
@@ -180,7 +183,8 @@ mod tests {
     #[test]
     fn an_endpoint_that_precedes_its_node_or_its_path_is_not_reached_in_clear() {
         let on_node = json!({"addresses": ["198.51.100.1"], "nodeName": "vps"});
-        let mut plan = plan_with(&json!([on_node, {"addresses": ["203.0.113.9"]}]));
+        let moved = json!({"addresses": ["198.51.100.2"], "nodeName": "vps"});
+        let mut plan = plan_with(&json!([on_node, moved, {"addresses": ["203.0.113.9"]}]));
         let expected: [&[&str]; 3] = [&["203.0.113.9"], &["203.0.113.9"], &["10.42.4.1", "203.0.113.9"]];
         for (detours, expected) in joining().into_iter().zip(expected) {
             plan.set_detours(detours);
@@ -191,7 +195,7 @@ mod tests {
             let elements = plan.everything().new.elements;
             let is_target =
                 |address: &&str| elements.values().any(|data| *data == ElementData::Value(target(ip(address), 53)));
-            let of_pods = ["10.42.4.1", "198.51.100.1", "203.0.113.9"].into_iter().filter(is_target);
+            let of_pods = ["10.42.4.1", "198.51.100.1", "198.51.100.2", "203.0.113.9"].into_iter().filter(is_target);
             assert_eq!(Vec::from_iter(of_pods), expected);
         }
     }

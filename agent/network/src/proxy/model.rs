@@ -111,6 +111,8 @@ pub struct Endpoint {
     pub local: bool,
     /// `nodeName`.
     pub node: Option<Box<str>>,
+    /// It has the primary address of a pod, because a selector has chosen it.
+    pub is_of_pod: bool,
     /// `hints.forZones`.
     pub for_zones: Vec<String>,
     /// `hints.forNodes`.
@@ -209,6 +211,11 @@ const NOBODY: IpNet = IpNet::V4(ipnet::Ipv4Net::new_assert(std::net::Ipv4Addr::B
 const LABEL_PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
 const LABEL_HEADLESS: &str = "service.kubernetes.io/headless";
 pub(crate) const LABEL_SERVICE_NAME: &str = "kubernetes.io/service-name";
+
+/// Whether an EndpointSlice with these labels lists the pods that its Service selects.
+pub(crate) fn lists_pods(labels: &BTreeMap<String, String>) -> bool {
+    labels.get("endpointslice.kubernetes.io/managed-by").is_some_and(|by| by == "endpointslice-controller.k8s.io")
+}
 
 fn ips(texts: Option<Vec<String>>) -> Vec<IpAddr> {
     texts.unwrap_or_default().iter().filter_map(|text| text.parse().ok()).collect()
@@ -341,7 +348,7 @@ impl Endpoint {
 
     /// Whether it must not be used until the path to its node is known.
     pub fn is_withheld(&self, detours: &Detours) -> bool {
-        self.node.as_deref().is_some_and(|node| detours.withholds(node, self.ip))
+        self.node.as_deref().is_some_and(|node| detours.withholds(node, self.ip, self.is_of_pod))
     }
 
     /// Whether it runs on one of the nodes.
@@ -368,7 +375,9 @@ impl Slice {
     /// Reads an EndpointSlice; `None` when it belongs to no Service or holds no addresses.
     pub fn parse(json: &[u8], node_name: &str) -> Result<Option<Self>, serde_json::Error> {
         let raw: RawSlice = coracle_apimachinery::json::from_slice(json)?;
-        let service = raw.metadata.labels.unwrap_or_default().remove(LABEL_SERVICE_NAME).unwrap_or_default();
+        let mut labels = raw.metadata.labels.unwrap_or_default();
+        let is_of_pod = lists_pods(&labels);
+        let service = labels.remove(LABEL_SERVICE_NAME).unwrap_or_default();
         if service.is_empty() || !matches!(raw.address_type.as_str(), "IPv4" | "IPv6") {
             return Ok(None);
         }
@@ -392,6 +401,7 @@ impl Slice {
                 terminating: conditions.terminating.unwrap_or(false),
                 local: endpoint.node_name.as_deref() == Some(node_name),
                 node: endpoint.node_name.map(Into::into),
+                is_of_pod,
                 for_zones: names(hints.for_zones).collect(),
                 for_nodes: names(hints.for_nodes).collect(),
             })

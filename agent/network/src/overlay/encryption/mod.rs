@@ -9,6 +9,7 @@ use coracle_apimachinery::address::is_private;
 use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::defaults::{POD_ENCRYPTION, WiderDefault};
 use coracle_common::overlay::OverlayBackend;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::plan::{Own, Underlay};
@@ -20,7 +21,7 @@ use crate::scrapers::Consent;
 pub const FEATURE: &str = "CoraclePodEncryption";
 
 /// The pairs that need encryption.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Scope {
     /// Those that are not on a private network.
     #[default]
