@@ -62,7 +62,10 @@ fn postgresql_keeps_every_committed_row_through_twenty_restarts() {
     import_postgres(&server);
     let env = [("PGDATA", "/store/data"), ("POSTGRES_USER", "shop"), ("POSTGRES_PASSWORD", "secret")];
     let env = env.map(|(name, value)| json!({"name": name, "value": value}));
-    let container = json!({"image": "postgres:17", "command": ["sh", "-c", WRITER], "env": env});
+    // With a probe, an ordinary rolling update keeps the old server writing until the new one has opened the files.
+    let probe = json!({"exec": {"command": ["pg_isready", "-U", "shop"]}, "periodSeconds": 1, "timeoutSeconds": 30});
+    let container =
+        json!({"image": "postgres:17", "command": ["sh", "-c", WRITER], "env": env, "readinessProbe": probe});
     deploy(&server, container, &json!({"runAsUser": 999}));
     let file = store(&server).join("confirmed");
     let confirmed = || std::fs::read_to_string(&file).unwrap_or_default();
@@ -77,8 +80,8 @@ fn postgresql_keeps_every_committed_row_through_twenty_restarts() {
             if pods.len() > round { Ok(pods) } else { Err(format!("only {pods:?} have written")) }
         });
         assert_eq!(writers.len(), round + 1, "pods have written at the same time: {writers:?}");
+        rolled_out(&server);
     }
-    rolled_out(&server);
     let expected = confirmed();
     let stored =
         server.kubectl(&["exec", "deployment/db", "--", "psql", "-U", "shop", "-qtAc", "SELECT id FROM orders"]);
