@@ -53,7 +53,7 @@ pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
                 status.desired_healthy, status.expected_pods
             );
             faults.add(
-                Fault::new(Code::DisruptionBudgetBlocks, id, what, "add a replica, or set maxUnavailable: 1")
+                Fault::new(Code::DisruptionBudgetBlocks, id, what, "replace its limit with maxUnavailable: 1")
                     .edit()
                     .advice(),
             );
