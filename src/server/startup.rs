@@ -202,6 +202,7 @@ pub async fn follow_membership(
             standing.mark_changed();
         }
         let mut logged = None;
+        let is_joining = !*voter.borrow();
         while !*voter.borrow_and_update() {
             let percent = peering::progress(&cluster).await;
             let text = match (percent, cluster.leader()) {
@@ -227,6 +228,10 @@ pub async fn follow_membership(
         }
         if logged.is_some() {
             tracing::info!("caught up: this server is a full member now");
+        }
+        if is_joining {
+            // The saved list may be that of a snapshot from before this server joined, and `coracle uninstall` counts its vote there.
+            super::cluster::remember(&cluster, &data_dir);
         }
         readiness.joining.send_replace(None);
         while standing.changed().await.is_ok() {
