@@ -102,7 +102,8 @@ impl TrustBundles {
         for Stored { metadata: Metadata { labels }, spec } in stored {
             let label_bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
             self.budget.take(spec.trust_bundle.len() + label_bytes)?;
-            bundles.push(Bundle { labels, anchors: pem::blocks(&spec.trust_bundle).map(|block| block.der).collect() });
+            bundles
+                .push(Bundle { labels, anchors: pem::api_blocks(&spec.trust_bundle).map(|block| block.der).collect() });
         }
         self.found.insert(query, bundles);
         Ok(())

@@ -78,7 +78,7 @@ fn issued(status: &Field, spec: &Value, now: &str) -> ErrorList {
     if chain.text().len() > CHAIN_MAX {
         return ErrorList::from([FieldError::too_long(chain.to_string(), CHAIN_MAX)]);
     }
-    let mut blocks = pem::blocks(chain.text());
+    let mut blocks = pem::api_blocks(chain.text());
     let Some(first) = blocks.next() else {
         return ErrorList::from([invalid("issued certificate chain must contain at least one certificate")]);
     };

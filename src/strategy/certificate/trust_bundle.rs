@@ -67,7 +67,7 @@ fn anchors(text: &Field) -> ErrorList {
     let invalid = |why: String| FieldError::invalid(text.to_string(), "<value omitted>", why);
     let mut errors = ErrorList::new();
     let mut indices: BTreeMap<Vec<u8>, Vec<String>> = BTreeMap::new();
-    for (index, block) in pem::blocks(text.text()).enumerate() {
+    for (index, block) in pem::api_blocks(text.text()).enumerate() {
         match anchor_fault(&block) {
             Some(fault) => errors.push(invalid(format!("entry {index} {fault}"))),
             None => indices.entry(block.der).or_default().push(index.to_string()),
@@ -151,6 +151,7 @@ mod tests {
             (object("a:b", "", ca), "ClusterTrustBundle without signer name must not have \":\" in its name"),
             (object("d", "a.b/c", ca), "ClusterTrustBundle for signerName a.b/c must be named with prefix a.b:c:"),
             (object("d", "", "text"), "at least one trust anchor must be provided"),
+            (object("d", "", &format!("  {ca}")), "at least one trust anchor must be provided"),
             (object("d", "", &ca.repeat(2)), "duplicate trust anchor (indices [0 1])"),
             (object("d", "", &format!("{ca}{key}")), "entry 1 has bad block type: PRIVATE KEY"),
             (object("d", "", &garbage), "entry 0 does not parse as X.509"),

@@ -108,7 +108,7 @@ fn read_status(status: PodCertificateRequestStatus, name: &str, key: &PodKey) ->
     let chain = status.certificate_chain?;
     Some(Ok(Credential {
         private_key: key.private_key.clone(),
-        chain: pem::blocks(&chain).map(|block| pem::encode(pem::CERTIFICATE, &block.der)).collect(),
+        chain: pem::api_blocks(&chain).map(|block| pem::encode(pem::CERTIFICATE, &block.der)).collect(),
         not_before: status.not_before?.0.as_second(),
         begin_refresh_at: status.begin_refresh_at?.0.as_second(),
         not_after: status.not_after?.0.as_second(),
