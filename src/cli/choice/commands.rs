@@ -27,16 +27,21 @@ const ADDS: [&str; 5] = ["alert heartbeat", "alert test", "kubeconfig", "snapsho
 /// The command changes something, and the user has selected another cluster.
 pub fn confirm_instance(parsed: &Parsed) -> anyhow::Result<()> {
     let Some(effect) = effect(parsed) else { return Ok(()) };
-    choose(&Request { reach: Reach::Machine, ..Request::new(&parsed.lookup, None, None, effect) }).map(drop)
+    let reach = if matches!(parsed.command, Command::Uninstall(_)) { Reach::Instance } else { Reach::Machine };
+    choose(&Request { reach, ..Request::new(&parsed.lookup, None, None, effect) }).map(drop)
 }
 
-fn effect(Parsed { command, name, .. }: &Parsed) -> Option<Effect> {
+fn effect(Parsed { command, name, lookup }: &Parsed) -> Option<Effect> {
     match command {
         Command::Images(args) if args.command.uses_cluster() => None,
         Command::Upgrade(args) if args.status || args.dry_run => Some(Effect::Read),
         Command::Certificate(args) if matches!(&args.command, CertificateCommand::RotateCa(args) if args.status) => {
             Some(Effect::Read)
         }
+        Command::ResetIdentity(_) => Some(Effect::Add),
+        Command::Uninstall(args) if args.keep_data => Some(Effect::Add),
+        // Without `--yes`, its question names the instance.
+        Command::Uninstall(args) if args.yes && !lookup.is_named() => Some(Effect::Change),
         _ if READS.contains(&name.as_str()) => Some(Effect::Read),
         _ if ADDS.contains(&name.as_str()) => Some(Effect::Add),
         Command::Alert(_)
@@ -63,7 +68,6 @@ fn effect(Parsed { command, name, .. }: &Parsed) -> Option<Effect> {
         | Command::Migrate(_)
         | Command::Ready(_)
         | Command::Report(_)
-        | Command::ResetIdentity(_)
         | Command::Server(_)
         | Command::ShowConfig(_)
         | Command::Status(_)

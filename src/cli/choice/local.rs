@@ -69,8 +69,13 @@ impl Local {
 
     /// The flag that chooses it.
     pub fn flag(&self, reach: Reach) -> String {
+        let data_dir = self.data_dir.to_string_lossy();
+        // With `--data-dir`, `uninstall` would leave the service.
+        if reach == Reach::Instance {
+            return format!("CORACLE_DATA_DIR={} to the environment", shell_word(&data_dir));
+        }
         if reach != Reach::Kubectl {
-            return format!("--data-dir {}", shell_word(&self.data_dir.to_string_lossy()));
+            return format!("--data-dir {}", shell_word(&data_dir));
         }
         let file = self.kubeconfig.as_ref().map_or_else(|_| admin_kubeconfig(&self.data_dir), PathBuf::clone);
         format!("--kubeconfig {}", shell_word(&file.to_string_lossy()))

@@ -31,7 +31,7 @@ use super::terminal::{escape, print_error, shell_word};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     Read,
-    /// It adds a backup or a credential. It is never refused, because a missed nightly backup is worse than a needless one.
+    /// It destroys nothing, and timers or package managers run it. It is never refused: a missed backup is worse than a needless one.
     Add,
     Change,
 }
@@ -45,7 +45,9 @@ pub enum Reach {
     Kubectl,
     /// Only that of this machine's instance.
     Machine,
-    /// Both. It learns more from the instance, which may also be an agent or stopped, than from the API of the same cluster.
+    /// Only the instance itself, which nobody takes for a cluster on other machines.
+    Instance,
+    /// The instance or an API. It learns more from the former, which may also be an agent or stopped.
     MachineOrApi,
 }
 
@@ -188,7 +190,7 @@ fn follows_variable(request: &Request<'_>, files: &[PathBuf], local: &Local) -> 
     match request.reach {
         _ if request.lookup.is_typed => false,
         Reach::Api | Reach::Kubectl => true,
-        Reach::Machine => false,
+        Reach::Machine | Reach::Instance => false,
         Reach::MachineOrApi => !local.is_readable() || names_other_cluster(),
     }
 }
@@ -207,6 +209,7 @@ fn follows_named_instance(request: &Request<'_>, local: &Local) -> bool {
 fn rivals(request: &Request<'_>, local: &Local) -> Vec<Selection> {
     let mut selections = Selection::all(request.context);
     selections.retain(|selection| !selection.identity.is_same(&local.identity));
+    selections.retain(|selection| request.reach != Reach::Instance || selection.identity.is_on_this_machine());
     selections
 }
 
@@ -214,8 +217,8 @@ fn rivals(request: &Request<'_>, local: &Local) -> Vec<Selection> {
 fn infer(request: &Request<'_>, local: Local) -> anyhow::Result<Choice> {
     let is_candidate = match request.reach {
         // A machine that is in no cluster yet can be prepared, or restored, whichever context is current.
-        Reach::Machine if !local.identity.is_known() => return Choice::of_local(request, local),
-        Reach::Machine => true,
+        Reach::Machine | Reach::Instance if !local.identity.is_known() => return Choice::of_local(request, local),
+        Reach::Machine | Reach::Instance => true,
         Reach::MachineOrApi => matches!(local.presence, Presence::Server | Presence::Agent),
         Reach::Api | Reach::Kubectl => {
             local.presence == Presence::Server && request.context.is_none_or(|name| local.has_context(name))
@@ -270,6 +273,9 @@ fn way_to(selection: &Selection, request: &Request<'_>, local: &Local, has_peers
         ),
         Some(_) if request.reach == Reach::Machine => {
             format!("for {selection}, run the command on a machine of that cluster, or with `coracle dev exec`")
+        }
+        Some(_) if request.reach == Reach::Instance => {
+            format!("for {selection}, use the command that belongs to it, such as `coracle dev down`")
         }
         Some(name) if has_peers || local.has_context(name) => format!("for {selection}, add --kubeconfig {file}"),
         Some(name) => format!("for {selection}, add --context {}", shell_word(name)),

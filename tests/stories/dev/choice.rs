@@ -20,6 +20,9 @@ const CHANGES: [&str; 13] = [
     "coracle secrets-encrypt rotate-keys",
     "coracle upgrade --finalize",
 ];
+/// It sees what root sees, but ends after the choice, so that it removes nothing from the host.
+const UNINSTALL: &str =
+    "setpriv --reuid=4321 --inh-caps=+dac_override --ambient-caps=+dac_override bin/coracle uninstall --yes";
 const MARK: &str = "get configmap mark -o 'jsonpath={.data.cluster}'";
 
 /// The ConfigMap `mark` of each cluster says which one it is.
@@ -56,6 +59,7 @@ fn a_change_needs_a_choice_while_another_context_is_current_and_after_its_remova
         machine.assert_fails(command, UNCLEAR);
         machine.assert_fails(&format!("{SUDO} {command}"), UNCLEAR);
     }
+    machine.assert_fails(UNINSTALL, "add CORACLE_DATA_DIR=");
     machine.assert_fails(CHANGES[0], "add --context coracle-dev");
     machine.assert_fails("coracle token create", &format!("add --data-dir {}", server.data_dir().display()));
     assert_eq!(machine.run(&format!("coracle kubectl {MARK}")), "installed");
@@ -143,6 +147,10 @@ fn a_user_who_forgets_sudo_changes_no_cluster_on_another_machine() {
     machine.run("sed -i 's|server: .*|server: https://work.invalid|' home/.kube/config");
     machine.assert_fails(&change, "use sudo and add --kubeconfig");
     machine.assert_fails(&format!("{coracle} images push app.tar"), "add --context system:admin@coracle");
+    // Nobody uninstalls a cluster of other machines.
+    machine.run("sed -i /certificate-authority-data/d home/.kube/config");
+    machine.assert_fails("coracle token create", UNCLEAR);
+    machine.assert_fails(UNINSTALL, "using the server on this machine");
 }
 
 #[test]
