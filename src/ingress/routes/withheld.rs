@@ -54,7 +54,10 @@ pub fn drop_unread(kind: Kind, object: &mut Value) {
         annotations::drop_unread(all);
     }
     match (kind.current(), object.get_mut("spec")) {
-        (Kind::Middleware, Some(spec)) => credentials::drop_unknown_types(spec),
+        (Kind::Middleware, Some(spec)) => {
+            credentials::drop_unknown_types(spec);
+            credentials::drop_health_checks(spec);
+        }
         (Kind::IngressRoute | Kind::TraefikService, Some(spec)) => credentials::drop_health_checks(spec),
         _ => {}
     }

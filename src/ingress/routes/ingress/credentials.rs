@@ -107,13 +107,14 @@ pub(crate) fn drop_unknown_types(spec: &mut Value) {
     }
 }
 
-/// Empties each `healthCheck` of an IngressRoute or a TraefikService. It can have headers, and only its presence is read.
+/// Replaces the content of each `healthCheck`, which can have headers. Routes read only whether it is present and whether it is
+/// unset, and both stay as they are: in a Middleware it is an unknown field, which closes a route unless it is unset.
 pub(crate) fn drop_health_checks(spec: &mut Value) {
     match spec {
         Value::Array(items) => items.iter_mut().for_each(drop_health_checks),
         Value::Object(fields) => {
-            if let Some(Value::Object(check)) = fields.get_mut("healthCheck") {
-                check.clear();
+            if let Some(check @ (Value::Object(_) | Value::Array(_))) = fields.get_mut("healthCheck") {
+                *check = if is_unset(check) { json!({}) } else { json!({"withheld": true}) };
             }
             fields.values_mut().for_each(drop_health_checks);
         }

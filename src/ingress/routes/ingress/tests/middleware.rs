@@ -112,6 +112,24 @@ fn a_missing_unknown_or_malformed_middleware_closes_its_paths() {
 }
 
 #[test]
+fn the_health_check_of_error_pages_is_withheld_and_still_closes_the_route() {
+    for (check, backend) in [
+        (json!({"headers": {"Authorization": "token-4711"}}), "503"),
+        (json!([{"headers": {"Authorization": "token-4711"}}]), "503"),
+        (json!({"headers": {}}), "web"),
+    ] {
+        let spec = json!({"errors": {"status": ["500"], "service": {"name": "web", "port": 80, "healthCheck": check}}});
+        for kind in [Kind::Middleware, Kind::LegacyMiddleware] {
+            let mut object = json!({"spec": spec});
+            crate::withheld::drop_unread(kind, &mut object);
+            assert!(!object.to_string().contains("4711"), "{object}");
+            in_new_cluster(object["spec"].take()).expect(&[("h.test/admin", backend)]);
+        }
+        in_new_cluster(spec).expect(&[("h.test/admin", backend)]);
+    }
+}
+
+#[test]
 fn authentication_reads_the_secrets_of_the_middlewares_namespace() {
     let mut cluster = Cluster::default();
     cluster.secret("b/file", &[("users", USERS)]);
