@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use coracle_common::findings;
+use coracle_common::findings::{self, Code};
 use coracle_node::lock::DataDirLock;
 use http::Method;
 
@@ -41,7 +41,9 @@ pub fn run(instance: &Instance) -> anyhow::Result<ExitCode> {
             }
         })?;
     }
-    if report.node_ready == Some(false) {
+    // A drill has no node until the administrator runs the command of its finding.
+    let awaits_consent = report.findings.iter().any(|finding| finding.code == Code::Drill && finding.command.is_some());
+    if report.node_ready == Some(false) && !awaits_consent {
         print_line("the node is not Ready yet");
         return Ok(ExitCode::FAILURE);
     }

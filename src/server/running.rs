@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::admin::{Admin, certificates};
 use crate::cluster::Cluster;
 use crate::own_server::ThisServer;
-use crate::recovery::{client_writes, dispute};
+use crate::recovery::{client_writes, dispute, drill};
 use crate::security::Security;
 use crate::settings::{self, Settings};
 use crate::startup::{self, Readiness};
@@ -133,7 +133,7 @@ impl Running {
             Box::pin(async move {
                 let is_known = async {
                     holder::active(&cluster.node).await;
-                    crate::recovery::drill::decided(&cluster).await;
+                    drill::decided(&cluster).await;
                     dispute::closed(&cluster).await;
                 };
                 if stop.run_until_cancelled(is_known).await.is_some() {
@@ -332,6 +332,11 @@ impl Running {
         }
         let (settings, shutdown) = (&self.settings, &self.shutdown);
         if shutdown.run_until_cancelled(holder::pods_allowed(&self.cluster.node)).await.is_none() {
+            return;
+        }
+        let own = coracle_apiserver::client(&self.api, Identity::apiserver());
+        let allowed = Box::pin(drill::pods_allowed(&self.cluster, own, &settings.node.findings));
+        if shutdown.run_until_cancelled(allowed).await.is_none() {
             return;
         }
         if shutdown.run_until_cancelled(Box::pin(own_name::claim(&self.cluster, settings))).await.is_none() {

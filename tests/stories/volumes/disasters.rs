@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::{BANK, IMAGE, Site, UNSCHEDULED, audit};
 use crate::assert_eventually;
+use crate::cluster::agents::node_is;
 use crate::cluster::hosts::Role;
 use crate::harness::run;
 use crate::offsite::Storage;
@@ -33,8 +34,61 @@ impl Site {
             .chain(given.iter().map(String::as_str));
         self.cluster.hosts[host].coracle(&line.chain(flags.iter().copied()).collect::<Vec<_>>()).unwrap();
         self.cluster.hosts.swap(0, host);
-        self.start(0, has_restic);
+        self.boot(0, has_restic);
+        if flags.contains(&"--drill") {
+            self.kubectl(&self.await_consent_request());
+        }
+        node_is(&mut self.cluster, 0, 0, "True");
     }
+
+    /// Waits until a drill reports that it runs no node. Returns the arguments for kubectl that start it.
+    fn await_consent_request(&self) -> String {
+        assert_eventually!(90, "the drill asks whether to run pods", {
+            let status = self.status();
+            let mut problems = status["problems"].as_array().into_iter().flatten();
+            let found = problems.find(|it| it["code"] == "drill" && it["command"].is_string());
+            let line = found.and_then(|it| it["command"].as_str()?.strip_prefix("coracle kubectl "));
+            line.map(str::to_owned).ok_or_else(|| status.to_string())
+        })
+    }
+}
+
+#[test]
+fn a_drill_runs_no_pod_until_the_administrator_asks() {
+    let mut site = Site::empty();
+    site.add(Role::Server, &[], false);
+    let (folder, labels) = (site.path("shared"), json!({"app": "writer"}));
+    let marker = std::path::Path::new(&folder).join("ran");
+    let has_run = || marker.exists().then_some(()).ok_or_else(|| "no marker".to_owned());
+    let pod = json!({"tolerations": [{"operator": "Exists"}],
+        "volumes": [{"name": "shared", "hostPath": {"path": folder, "type": "DirectoryOrCreate"}}],
+        "containers": [{"name": "writer", "image": "app:1", "command": ["sh", "-c", "touch /shared/ran; sleep 3600"],
+            "volumeMounts": [{"name": "shared", "mountPath": "/shared"}]}]});
+    let set = json!({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "writer"},
+        "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}});
+    site.cluster.apply(0, &set.to_string());
+    assert_eventually!(120, "the original runs the pod", has_run());
+    site.kubectl("annotate namespace kube-system coracle.io/drill-runs-pods=true");
+    let (snapshot, key) = (site.path("drill.snapshot"), site.path("drill.key"));
+    let saved = site.cluster.hosts[0].coracle(&["snapshot", "save"]).unwrap();
+    std::fs::copy(saved.split(' ').next().unwrap(), &snapshot).unwrap();
+    std::fs::copy(site.cluster.hosts[0].data_dir().join("server/cluster.key"), &key).unwrap();
+    site.destroy(0);
+    std::fs::remove_file(&marker).unwrap();
+
+    // The drill has the name of the node to which the pod is bound.
+    site.cluster.hosts[0].coracle(&["snapshot", "restore", &snapshot, "--cluster-key", &key, "--drill"]).unwrap();
+    site.boot(0, false);
+    let consent = site.await_consent_request();
+    site.restart(0);
+    assert_eq!(site.await_consent_request(), consent);
+    assert_eventually!(60, "an installer does not wait for the node", site.cluster.hosts[0].coracle(&["ready"]));
+    assert!(!marker.exists());
+
+    site.kubectl(&consent);
+    assert_eventually!(120, "the drill runs the pod", has_run());
+    let status = site.status().to_string();
+    assert!(!status.contains("drill-runs-pods"), "{status}");
 }
 
 #[test]

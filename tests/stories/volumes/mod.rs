@@ -79,6 +79,12 @@ impl Site {
 
     /// The images are there before the first pod.
     fn start(&mut self, host: usize, has_restic: bool) {
+        self.boot(host, has_restic);
+        node_is(&mut self.cluster, 0, host, "True");
+    }
+
+    /// Does not wait for the node.
+    fn boot(&mut self, host: usize, has_restic: bool) {
         let data_dirs = [self.cluster.hosts[host].data_dir()];
         std::fs::create_dir_all(&data_dirs[0]).unwrap();
         let applets = ["sh", "head", "mv", "rm", "sleep", "touch", "yes"];
@@ -91,7 +97,6 @@ impl Site {
         if self.cluster.hosts[host].role == Role::Server {
             self.cluster.wait_ready(host);
         }
-        node_is(&mut self.cluster, 0, host, "True");
     }
 
     fn restart(&mut self, host: usize) {
@@ -188,10 +193,14 @@ impl Site {
         })
     }
 
-    fn findings(&self) -> Vec<Value> {
+    fn status(&self) -> Value {
         let host = &self.cluster.hosts[0];
         let output = host.command(binary()).args(["status", "-o", "json", "-d"]).arg(host.data_dir()).output().unwrap();
-        let status: Value = serde_json::from_slice(&output.stdout).unwrap();
+        serde_json::from_slice(&output.stdout).unwrap()
+    }
+
+    fn findings(&self) -> Vec<Value> {
+        let status = self.status();
         let mut all: Vec<Value> =
             ["problems", "advice"].iter().flat_map(|key| status[key].as_array()).flatten().cloned().collect();
         all.retain(|finding| finding["code"].as_str().unwrap().starts_with("volume-"));
