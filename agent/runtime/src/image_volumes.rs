@@ -38,6 +38,11 @@ pub(crate) fn create(
     writable: &Path,
     owner: Option<u32>,
 ) -> RuntimeResult<Vec<Mount>> {
+    if declared.is_empty() {
+        return Ok(Vec::new());
+    }
+    let linked = mounts.iter().filter_map(|mount| linked_mount(rootfs, mount, mounts));
+    let mounts: &[Mount] = &mounts.iter().cloned().chain(linked).collect::<Vec<_>>();
     let paths = paths(declared)?.into_iter().map(|path| link_target(rootfs, &path, mounts).unwrap_or(path));
     let paths: Vec<String> = paths.filter(|path| !is_provided(path, mounts)).collect();
     let copies = most_copies(rootfs, &paths);
@@ -83,15 +88,32 @@ pub fn enclosing<'a>(path: &'a str, mounts: &'a [Mount]) -> Option<(&'a Path, &'
 
 /// The place in a persistent volume to which links of the image lead `path`. A copy would be mounted there, and hide the volume.
 fn link_target(rootfs: &Path, path: &str, mounts: &[Mount]) -> Option<String> {
-    let is_linked = mounts.iter().any(|mount| mount.is_persistent)
-        && enclosing(path, mounts).is_none()
-        && has_link(rootfs, Path::new(path.trim_start_matches('/')));
-    if !is_linked {
+    if !mounts.iter().any(|mount| mount.is_persistent) || enclosing(path, mounts).is_some() {
+        return None;
+    }
+    let target = follow_links(rootfs, path)?;
+    let is_persistent = enclosing(&target, mounts)?.1.is_persistent;
+    is_persistent.then_some(target)
+}
+
+/// A persistent volume under the path at which it really appears, if links of the image lead its mount point elsewhere.
+fn linked_mount(rootfs: &Path, mount: &Mount, mounts: &[Mount]) -> Option<Mount> {
+    let path = clean(&mount.container_path);
+    // The image's links do not apply inside another mount.
+    let is_nested = enclosing(Path::new(&path).parent()?.to_str()?, mounts).is_some();
+    if is_nested || !mount.is_persistent || !mount.host_path.is_dir() {
+        return None;
+    }
+    Some(Mount { container_path: follow_links(rootfs, &path)?, ..mount.clone() })
+}
+
+/// The folder to which `path` leads in the image, if it passes a link. A missing folder is created, as for a mount.
+fn follow_links(rootfs: &Path, path: &str) -> Option<String> {
+    if !has_link(rootfs, Path::new(path.trim_start_matches('/'))) {
         return None;
     }
     let (_, target) = mount_point::create(&open_folder(rootfs).ok()?, Path::new(path), Kind::Folder).ok()?;
-    let target = target.to_str()?;
-    enclosing(target, mounts)?.1.is_persistent.then(|| target.to_owned())
+    target.into_os_string().into_string().ok()
 }
 
 /// Whether a part of the relative `path` is a symbolic link.
@@ -286,6 +308,28 @@ mod tests {
         assert_eq!(paths, ["/own"]);
         assert!(place("claim/part").is_dir());
         assert!(!place("claim/db").exists());
+    }
+
+    #[test]
+    fn a_persistent_volume_that_is_mounted_through_a_link_receives_the_data() {
+        for (declared, is_filled) in [("/var/db", false), ("/var/db/data", true)] {
+            let dir = tempfile::tempdir().unwrap();
+            let place = |path: &str| dir.path().join(path);
+            for folder in ["rootfs/var/db/data", "claim"] {
+                fs::create_dir_all(place(folder)).unwrap();
+            }
+            fs::write(place("rootfs/var/db/data/seed"), "").unwrap();
+            std::os::unix::fs::symlink("/var/db", place("rootfs/db")).unwrap();
+            let mount = Mount {
+                container_path: "/db".into(),
+                host_path: place("claim"),
+                is_persistent: true,
+                ..Mount::default()
+            };
+            let volumes = create(&[declared.to_owned()], &[mount], &place("rootfs"), &place("writable"), None).unwrap();
+            assert_eq!(volumes, [], "{declared}");
+            assert_eq!(place("claim/data/seed").exists(), is_filled, "{declared}");
+        }
     }
 
     #[test]
