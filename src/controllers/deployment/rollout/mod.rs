@@ -26,7 +26,7 @@ use crate::workload::template::{POD_TEMPLATE_HASH, canonical};
 use crate::workload::{hash, scaled};
 use replica_set::{
     age, annotate, annotate_replicas, annotation, available, min_ready_seconds, name, owned_age, replicas, resized,
-    revision, set_name, set_replicas, set_template, status_of,
+    revision, set_name, set_replicas, set_template, status_of, withdraw_overlap,
 };
 use status::complete;
 pub use status::{new_condition, set_condition};
@@ -145,6 +145,11 @@ impl Rollout<'_> {
         if self.deployment.metadata.deletion_timestamp.is_some() {
             self.sync_current();
             return self.finish_status(false);
+        }
+        for set in &mut self.old {
+            if set.metadata.annotations.as_mut().is_some_and(|all| withdraw_overlap(self.deployment, all)) {
+                self.plan.changes.push(Change::Update(Box::new(set.clone())));
+            }
         }
         self.note_pause();
         if self.spec.paused == Some(true) {

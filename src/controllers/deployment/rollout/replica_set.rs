@@ -120,9 +120,7 @@ pub(super) fn annotate(deployment: &Deployment, set: &mut ReplicaSet, next: i64)
 
 pub(super) fn copy_annotations(deployment: &Deployment, annotations: &mut BTreeMap<String, String>) -> bool {
     let own = [LAST_APPLIED, REVISION, REVISION_HISTORY, DESIRED_REPLICAS, MAX_REPLICAS, ROLLBACK_TO];
-    // `kubectl rollout undo` copies the annotations back, and must not restore a permission that was withdrawn.
-    let is_withdrawn = deployment.metadata.annotations.as_ref().is_none_or(|all| !all.contains_key(ALLOW_OVERLAP));
-    let mut changed = is_withdrawn && annotations.remove(ALLOW_OVERLAP).is_some();
+    let mut changed = withdraw_overlap(deployment, annotations);
     for (key, value) in deployment.metadata.annotations.iter().flatten() {
         if !own.contains(&key.as_str()) && annotations.get(key) != Some(value) {
             annotations.insert(key.clone(), value.clone());
@@ -130,6 +128,13 @@ pub(super) fn copy_annotations(deployment: &Deployment, annotations: &mut BTreeM
         }
     }
     changed
+}
+
+/// `kubectl rollout undo` copies the `annotations` of a revision back, and must not restore a permission that was withdrawn.
+pub(super) fn withdraw_overlap(deployment: &Deployment, annotations: &mut BTreeMap<String, String>) -> bool {
+    let wanted = deployment.metadata.annotations.as_ref().and_then(|all| all.get(ALLOW_OVERLAP));
+    let is_withdrawn = wanted.is_none_or(|wanted| wanted != "true") && annotations.get(ALLOW_OVERLAP) != wanted;
+    is_withdrawn && annotations.remove(ALLOW_OVERLAP).is_some()
 }
 
 pub(super) fn remember(annotations: &mut BTreeMap<String, String>, revision: &str) {

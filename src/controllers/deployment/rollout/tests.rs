@@ -141,6 +141,22 @@ fn a_revision_forgets_an_overlap_that_is_no_longer_allowed() {
 }
 
 #[test]
+fn earlier_revisions_forget_the_overlap_too() {
+    use coracle_apimachinery::turns::ALLOW_OVERLAP;
+    let mut old = set("old", "a", 1, 0, 0, 1);
+    old.metadata.annotations.get_or_insert_default().insert(ALLOW_OVERLAP.to_owned(), "true".to_owned());
+    for (value, is_withdrawn) in [(json!("true"), false), (json!("false"), true), (Value::Null, true)] {
+        let wanted = deployment(1, "b", json!({"metadata": {"annotations": {ALLOW_OVERLAP: value}}}));
+        let plan = planned(&wanted, vec![old.clone(), set("new", "b", 2, 1, 1, 1)]);
+        let written = plan.changes.iter().find_map(|change| match change {
+            Change::Update(set) if name(&set.metadata) == "old" => Some(annotation(set, ALLOW_OVERLAP)),
+            _ => None,
+        });
+        assert_eq!(written, is_withdrawn.then_some(None), "{value}");
+    }
+}
+
+#[test]
 fn recreate_waits_for_the_last_old_pod() {
     let wanted = deployment(2, "b", json!({"spec": {"strategy": {"type": "Recreate", "rollingUpdate": null}}}));
     let old = |size| set("old", "a", 1, size, 0, 2);
