@@ -289,7 +289,7 @@ fn restore_now(
             let _ = std::fs::remove_file(&path);
         }
     })?;
-    // The copy may be newer than the snapshot; the tokens of then are good again, unless keys were replaced or nodes revoked since.
+    // The copy may be newer than the snapshot; keys and tokens that were replaced since, and revocations, are taken from it.
     record::set_aside(data_dir).context("move the copy of the keys aside")?;
     if let Some(replaced) = kept.as_ref().filter(|kept| kept.is_file()) {
         // The memo may be seconds old, or lost.
