@@ -56,7 +56,18 @@ pub(crate) struct Overlay {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Addresses {
     machine: Vec<IpAddr>,
+    /// The internal addresses, if Coracle's agent runs there.
+    of_agent: Vec<IpAddr>,
     pods: PodRanges,
+}
+
+impl Addresses {
+    /// Whether a pod with this address shows that the node is moving. A virtual kubelet's pods have other addresses for good, and so
+    /// do `hostNetwork` pods if a cloud lists no internal address of their family.
+    fn contradict(&self, ip: IpAddr) -> bool {
+        let has_family = self.of_agent.iter().any(|known| known.is_ipv6() == ip.is_ipv6());
+        has_family && !self.machine.contains(&ip) && !self.pods.contains(ip)
+    }
 }
 
 /// Ranges on an overlay, whose addresses never get a detour.
@@ -92,6 +103,20 @@ impl Detours {
         detours.find(|detour| detour.address == ip).map_or(ip, |detour| detour.overlay)
     }
 
+    /// The own address of the node whose detour leads to `overlay`.
+    pub(crate) fn replaced_by(&self, overlay: IpAddr) -> Option<IpAddr> {
+        self.by_node.values().flatten().find(|detour| detour.overlay == overlay).map(|detour| detour.address)
+    }
+
+    /// Only the detours around addresses that may lead to another machine. Nothing is withheld.
+    pub(crate) fn only_ambiguous(&self) -> Self {
+        let mut by_node = self.by_node.clone();
+        for (node, detours) in &mut by_node {
+            detours.retain(|detour| self.is_ambiguous(node, detour.address));
+        }
+        Self { by_node, shared: self.shared.clone(), ..Self::default() }
+    }
+
     /// Whether an address is outside the pod ranges of an overlay, so that it may be a node's own.
     pub(crate) fn may_replace(&self, ip: IpAddr) -> bool {
         self.overlay.as_ref().is_some_and(|overlay| !overlay.pod_ranges.contains(ip))
@@ -104,8 +129,7 @@ impl Detours {
         let Some(overlay) = self.overlay.as_ref().filter(|_| self.may_replace(ip)) else { return false };
         let is_covered = |own: &IpAddr| own.is_ipv6() == ip.is_ipv6() && overlay.scope.covers(*own, ip);
         let needs_encryption = overlay.own_addresses.iter().any(is_covered);
-        let lacks_ip = |known: &Addresses| !known.machine.contains(&ip) && !known.pods.contains(ip);
-        if is_of_pod && overlay.addresses.get(node).is_some_and(lacks_ip) {
+        if is_of_pod && overlay.addresses.get(node).is_some_and(|known| known.contradict(ip)) {
             return needs_encryption || self.by_node.contains_key(node);
         }
         needs_encryption && !overlay.decided.contains(node)
@@ -178,8 +202,9 @@ impl Tracker {
                 } else {
                     self.pending.remove(&object.name)
                 };
+                let of_agent = if node.encrypts { node.internal_ips.clone() } else { Vec::new() };
                 let machine = [node.internal_ips, node.external_ips].concat();
-                let addresses = Addresses { machine, pods: PodRanges(node.pod_cidrs) };
+                let addresses = Addresses { machine, of_agent, pods: PodRanges(node.pod_cidrs) };
                 let has_moved = self.addresses.insert(object.name.clone(), addresses.clone()) != Some(addresses);
                 let are_detours_changed = self.nodes.insert(object.name.clone(), detours.clone()) != Some(detours);
                 are_detours_changed || has_moved || is_pending_changed
@@ -283,6 +308,7 @@ pub(crate) mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::overlay::encryption::FEATURE;
 
     const NODES: [(&str, &str); 5] = [
         ("here", "192.168.1.10"),
@@ -302,10 +328,12 @@ pub(crate) mod tests {
     }
 
     fn applied(name: &str, number: usize, address: &str) -> Event {
-        let node = json!({
-            "spec": {"podCIDR": format!("10.42.{number}.0/24")},
-            "status": {"addresses": [{"type": "InternalIP", "address": address}]},
-        });
+        let addresses = json!([{"type": "InternalIP", "address": address}]);
+        with_status(name, number, &json!({"addresses": addresses, "declaredFeatures": [FEATURE]}))
+    }
+
+    fn with_status(name: &str, number: usize, status: &serde_json::Value) -> Event {
+        let node = json!({"spec": {"podCIDR": format!("10.42.{number}.0/24")}, "status": status});
         let json = node.to_string().into();
         Event::Applied(RawObject { namespace: String::new(), name: name.into(), uid: String::new(), json })
     }
@@ -402,6 +430,32 @@ pub(crate) mod tests {
         for (address, is_withheld) in [(new, false), (old, true), ("10.42.2.7", false)] {
             assert_eq!(after.withholds("home", ip(address), true), is_withheld, "{address}");
         }
+    }
+
+    #[test]
+    fn a_pod_whose_address_its_node_never_lists_is_not_withheld() {
+        for (kind, features, pod, is_withheld) in [
+            ("InternalIP", vec![FEATURE], "172.16.0.4", true),
+            ("InternalIP", vec![], "172.16.0.4", false),
+            ("ExternalIP", vec![FEATURE], "172.16.0.4", false),
+            ("InternalIP", vec![FEATURE], "2001:db8::4", false),
+        ] {
+            let mut tracker = tracker(OverlayBackend::Vxlan);
+            tracker.pod_ranges = Some(PodRanges(vec!["10.42.0.0/16".parse().unwrap()]));
+            let status =
+                json!({"addresses": [{"type": kind, "address": "198.51.100.1"}], "declaredFeatures": features});
+            tracker.take(&with_status("vps", 4, &status));
+            let detours = tracker.update(&[entry("vps", Path::Relayed, "198.51.100.1")].into()).unwrap();
+            assert_eq!(detours.withholds("vps", ip(pod), true), is_withheld, "{pod} on {status}");
+        }
+    }
+
+    #[test]
+    fn only_private_addresses_of_these_nodes_are_ambiguous() {
+        let detours = relayed().only_ambiguous();
+        assert_eq!(detours.resolve("home", ip("192.168.1.11")), ip("10.42.2.1"));
+        assert_eq!(detours.resolve("vps", ip("198.51.100.1")), ip("198.51.100.1"));
+        assert!(!joining()[0].only_ambiguous().withholds("vps", ip("198.51.100.1"), true));
     }
 
     #[test]

@@ -21,6 +21,8 @@ pub type Key = (String, String);
 pub const VERSION: &str = "1.1.0";
 /// Records that are made for one question: no message of 64 KiB holds more.
 const MAX_RECORDS: usize = 4096;
+/// Names that are tried for the reverse lookup of a detour, because each costs a forward lookup.
+const MAX_DETOUR_NAMES: usize = 64;
 
 /// A Service's part of the index.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -300,7 +302,22 @@ impl Index {
 
     /// Names of an address; `None` when the cluster does not know it.
     pub fn names_of(&self, ip: IpAddr) -> Option<Vec<String>> {
-        self.reverse.get(&ip).map(|names| names.iter().take(MAX_RECORDS).cloned().collect())
+        let names = self.reverse.get(&ip).map(|names| names.iter().take(MAX_RECORDS).cloned().collect());
+        names.or_else(|| self.names_of_detour(ip))
+    }
+
+    /// The names of endpoints that lead to a node's overlay address. Peers such as etcd identify a client by them.
+    fn names_of_detour(&self, ip: IpAddr) -> Option<Vec<String>> {
+        let replaced = self.detours.as_ref()?.borrow().replaced_by(ip)?;
+        let kind = if ip.is_ipv6() { Kind::Aaaa } else { Kind::A };
+        // Several nodes may have the replaced address.
+        let leads_there = |name: &&String| {
+            let labels: Vec<String> = name.split('.').map(str::to_owned).collect();
+            matches!(self.lookup(&labels, kind), Answer::Data(data) if data.contains(&Data::Address(ip)))
+        };
+        let candidates = self.reverse.get(&replaced)?.iter().take(MAX_DETOUR_NAMES);
+        let names: Vec<String> = candidates.filter(leads_there).cloned().collect();
+        (!names.is_empty()).then_some(names)
     }
 
     /// Answers for a name below the cluster's domain (lower-case labels, leftmost first).
@@ -585,6 +602,10 @@ mod tests {
         assert_eq!(query(&index, "db.n.svc.cluster.local", Kind::A), all);
         assert_eq!(query(&index, "_sql._tcp.db.n.svc.cluster.local", Kind::A), all);
         assert_eq!(query(&index, "far.db.n.svc.cluster.local", Kind::A), ips(&["10.42.1.1"]));
+        let names = |ip: &str| index.names_of(ip.parse().unwrap());
+        assert_eq!(names("10.42.1.1"), Some(vec!["far.db.n.svc.cluster.local".to_owned()]));
+        assert_eq!(names("10.42.4.1"), Some(vec!["198-51-100-1.db.n.svc.cluster.local".to_owned()]));
+        assert_eq!(names("10.42.2.1"), None);
         assert_eq!(index.node("home"), Some(vec!["10.42.2.1".parse().unwrap()]));
         detours.send_replace(Detours::default());
         assert_eq!(query(&index, "far.db.n.svc.cluster.local", Kind::A), ips(&["192.168.1.10"]));

@@ -40,7 +40,7 @@ impl DetourPublisher {
         let publisher = Arc::new(Self { network, reachability, tracker, for_names, has_paths });
         // The service proxy must know what to withhold even if no Node ever arrives.
         publisher.publish();
-        publisher.for_names.send_replace(recalled.unwrap_or_else(|| publisher.network.inner.detours.borrow().clone()));
+        publisher.for_names.send_replace(recalled.unwrap_or_else(|| publisher.current_for_names()));
         let task = Task::Overlay.until(shutdown).about("detours").may_return();
         coracle_tasks::spawn(task.run(publisher.clone(), Self::follow_paths));
         let task = Task::Overlay.until(shutdown).about("relayed nodes").may_return();
@@ -129,9 +129,15 @@ impl DetourPublisher {
             }
             self.network.inner.detours.send_replace(detours);
         }
-        let current = self.network.inner.detours.borrow();
-        if self.has_paths.load(Ordering::Acquire) && *current != *self.for_names.borrow() {
-            self.for_names.send_replace(current.clone());
+        let current = self.current_for_names();
+        if self.has_paths.load(Ordering::Acquire) && current != *self.for_names.borrow() {
+            self.for_names.send_replace(current);
         }
+    }
+
+    /// Without the service proxy, a detour does not reach a process that listens only on its node's own address.
+    fn current_for_names(&self) -> Detours {
+        let detours = self.network.inner.detours.borrow();
+        if self.network.inner.threads.proxy.is_some() { detours.clone() } else { detours.only_ambiguous() }
     }
 }
