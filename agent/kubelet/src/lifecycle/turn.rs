@@ -185,9 +185,10 @@ impl Run {
         tools: &mut Tools,
     ) -> Result<Option<Duration>, NodeFailure> {
         self.set_up_volumes(withheld, tools).await?;
-        // An init container may create a Secret that a later container reads. No running pod is stopped on that chance.
-        let needs_variables =
-            is_taken || containers::spec(&self.pod).init_containers.as_ref().is_none_or(Vec::is_empty);
+        // One container may create a Secret that another reads. No running pod is stopped on that chance.
+        let spec = containers::spec(&self.pod);
+        let is_single = spec.containers.len() == 1 && spec.init_containers.as_ref().is_none_or(Vec::is_empty);
+        let needs_variables = is_taken || is_single;
         let (mut reasons, mut delays) = (WaitReasons::new(), Vec::new());
         for found in containers::containers(&self.pod) {
             if found.kind == ContainerKind::Ephemeral {
