@@ -110,7 +110,7 @@ async fn over_websocket(mut socket: Socket, protocol: Protocol, client: Client, 
     let opening = async {
         let early = client.wait(&mut socket).await;
         // An empty frame signals the client that the connection is established. client-go has no use for it.
-        if client != Client::ClientGo {
+        if client != Client::Go {
             let _ = socket.send(protocol.encode(first, &[])).await;
         }
         early
@@ -123,7 +123,7 @@ async fn over_websocket(mut socket: Socket, protocol: Protocol, client: Client, 
         // The opening brace of the Status precedes the output; `stream_setup` gives the reason.
         if channel == ERROR {
             data = data.slice(usize::from(is_status_begun.load(Ordering::Relaxed))..);
-        } else if client == Client::ClientGo && !is_status_begun.swap(true, Ordering::Relaxed) {
+        } else if client == Client::Go && !is_status_begun.swap(true, Ordering::Relaxed) {
             let _ = sink.feed(protocol.encode(ERROR, b"{")).await;
         }
         sink.send(protocol.encode(channel, &data)).await.is_ok()

@@ -37,9 +37,9 @@ pub(super) enum Client {
     /// It loses no message.
     Ready,
     /// It may be client-go under another name. Other libraries decode each message of the error channel alone, so its Status stays whole.
-    MaybeClientGo,
+    MaybeGo,
     /// It is client-go, and its version is old or unknown.
-    ClientGo,
+    Go,
 }
 
 impl Client {
@@ -51,9 +51,9 @@ impl Client {
         if !offers.contains(&V5) || headers.contains_key(header::ORIGIN) || is_fixed_kubectl(agent) {
             Client::Ready
         } else if agent.contains(") kubernetes/") {
-            Client::ClientGo
+            Client::Go
         } else if offers == [V5] || agent.starts_with("Go-http-client/") {
-            Client::MaybeClientGo
+            Client::MaybeGo
         } else {
             Client::Ready
         }
@@ -96,12 +96,12 @@ mod tests {
         let named = |name: &str| Some(name.to_owned());
         let both = "v5.channel.k8s.io, v4.channel.k8s.io";
         for (agent, offers, origin, expected) in [
-            (go("kubectl/v1.32.4"), V5, false, Client::ClientGo),
-            (go("manager/v0.0.0"), both, false, Client::ClientGo),
-            (go("operator/v1.40.0"), V5, false, Client::ClientGo),
-            (go("kubectl-plugin/v1.40.0"), V5, false, Client::ClientGo),
-            (named("my-operator"), V5, false, Client::MaybeClientGo),
-            (named("Go-http-client/1.1"), both, false, Client::MaybeClientGo),
+            (go("kubectl/v1.32.4"), V5, false, Client::Go),
+            (go("manager/v0.0.0"), both, false, Client::Go),
+            (go("operator/v1.40.0"), V5, false, Client::Go),
+            (go("kubectl-plugin/v1.40.0"), V5, false, Client::Go),
+            (named("my-operator"), V5, false, Client::MaybeGo),
+            (named("Go-http-client/1.1"), both, false, Client::MaybeGo),
             (go("kubectl/v1.34.0"), V5, false, Client::Ready),
             (go("kubectl.exe/v1.37.1"), V5, false, Client::Ready),
             (go("e2e.test/v1.32.0"), "channel.k8s.io", false, Client::Ready),

@@ -153,7 +153,7 @@ async fn a_client_that_reads_before_it_has_streams_loses_nothing() {
         ..Script::default()
     };
     assert_eq!(run(Client::Ready, Mode::Exec, script()).await.discarded, 4, "without the wait, everything is lost");
-    for client in [Client::ClientGo, Client::MaybeClientGo] {
+    for client in [Client::Go, Client::MaybeGo] {
         for mode in [Mode::Exec, Mode::Attach] {
             let outcome = run(client, mode, script()).await;
             outcome.assert_complete();
@@ -165,7 +165,7 @@ async fn a_client_that_reads_before_it_has_streams_loses_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_client_that_is_throttled_after_its_first_pong_loses_nothing() {
     let created = SECOND + SETUP_TIME / 2;
-    for client in [Client::ClientGo, Client::MaybeClientGo] {
+    for client in [Client::Go, Client::MaybeGo] {
         let script = Script {
             resumes: SECOND,
             creates_error_stream: created,
@@ -179,8 +179,8 @@ async fn a_client_that_is_throttled_after_its_first_pong_loses_nothing() {
 #[tokio::test(start_paused = true)]
 async fn client_go_may_stall_for_any_time_after_its_first_stream() {
     let script = || Script { creates_other_streams: 100 * SECOND, ..Script::default() };
-    assert_eq!(run(Client::MaybeClientGo, Mode::Exec, script()).await.discarded, 3, "the wait alone is too short");
-    let outcome = run(Client::ClientGo, Mode::Exec, script()).await;
+    assert_eq!(run(Client::MaybeGo, Mode::Exec, script()).await.discarded, 3, "the wait alone is too short");
+    let outcome = run(Client::Go, Mode::Exec, script()).await;
     outcome.assert_complete();
     assert_eq!(outcome.status().unwrap()["details"]["causes"][0]["message"], "7");
 }
@@ -191,7 +191,7 @@ async fn client_go_fails_if_it_has_discarded_output() {
     let created = PONGS * SETUP_TIME + 3 * SECOND;
     let script =
         Script { creates_error_stream: created, creates_other_streams: created, logs: SECOND, ..Script::default() };
-    let outcome = run(Client::ClientGo, Mode::Exec, script).await;
+    let outcome = run(Client::Go, Mode::Exec, script).await;
     assert_eq!(outcome.channels.each_ref().map(Vec::len), [0, 0, 0, 1], "{outcome:?}");
     assert!(outcome.status().is_err(), "{outcome:?}");
 }
@@ -200,14 +200,14 @@ async fn client_go_fails_if_it_has_discarded_output() {
 async fn the_wait_ends_with_input_and_has_a_bound() {
     for (client, script, expected) in [
         (Client::Ready, Script::default(), Duration::ZERO),
-        (Client::ClientGo, Script { closes_stdin: true, ..Script::default() }, Duration::ZERO),
-        (Client::MaybeClientGo, Script::default(), PONGS * SETUP_TIME),
-        (Client::MaybeClientGo, Script { ignores_pings: true, ..Script::default() }, PONG_TIMEOUT),
+        (Client::Go, Script { closes_stdin: true, ..Script::default() }, Duration::ZERO),
+        (Client::MaybeGo, Script::default(), PONGS * SETUP_TIME),
+        (Client::MaybeGo, Script { ignores_pings: true, ..Script::default() }, PONG_TIMEOUT),
     ] {
         let outcome = run(client, Mode::Exec, script).await;
         outcome.assert_complete();
         assert_eq!(outcome.took, expected, "{client:?}");
-        if client != Client::ClientGo {
+        if client != Client::Go {
             assert_eq!(outcome.channels[usize::from(STDOUT)], ["", "out"]);
             assert_eq!(outcome.channels[usize::from(ERROR)].len(), 1, "the Status is one message");
         }
