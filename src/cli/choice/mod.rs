@@ -20,10 +20,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 use coracle_auth::pki::files::ADMIN;
 use coracle_dashboard::cluster::Cluster;
+use coracle_schema::{text, yaml};
+use serde_json::{Value, json};
 
 pub use self::identity::share_signer;
 use self::local::{Local, Presence};
 use self::selection::Selection;
+pub use self::selection::user_kubeconfig;
 use super::instance::Lookup;
 use super::terminal::{escape, print_error, shell_word};
 
@@ -73,7 +76,7 @@ impl<'a> Request<'a> {
 pub struct Choice {
     /// The kubeconfigs to use. There is none for an instance without a server, or if `KUBECONFIG` names no existing file.
     pub files: Vec<PathBuf>,
-    /// The user's own files, of which `files` may be an excerpt.
+    /// The user's own files, of which `files` may be an excerpt or an amended form.
     pub sources: Vec<PathBuf>,
     context: Option<String>,
     /// Whether the instance on this machine was chosen, with its own credential.
@@ -112,6 +115,20 @@ impl Choice {
             Err(error) if needs_kubeconfig => Err(error),
             _ => Ok(Choice { is_local: true, ..choice }),
         }
+    }
+
+    /// Puts a file before the server's that replaces only its contexts, so that a renewed credential is still read.
+    fn in_namespace(mut self, namespace: &str) -> anyhow::Result<Choice> {
+        let Some(file) = self.files.first().filter(|_| self.is_local_cluster) else { return Ok(self) };
+        let mut own: Value = yaml::from_str(&text::read(file)?)?;
+        let mut contexts = own["contexts"].take();
+        for entry in contexts.as_array_mut().into_iter().flatten() {
+            entry["context"]["namespace"] = namespace.into();
+        }
+        let amendment = json!({"apiVersion": "v1", "kind": "Config", "contexts": contexts});
+        self.files.insert(0, selection::in_memory(&amendment)?);
+        self.description = self.description.map(|it| format!("{it}, where your context has the namespace {namespace}"));
+        Ok(self)
     }
 
     /// The kubeconfigs, of which there is at least one.
@@ -213,6 +230,15 @@ fn rivals(request: &Request<'_>, local: &Local) -> Vec<Selection> {
     selections
 }
 
+/// The namespace of the selected context that leads to this machine's cluster.
+fn selected_namespace(request: &Request<'_>, local: &Local) -> Option<String> {
+    if !matches!(request.reach, Reach::Api | Reach::Kubectl) {
+        return None;
+    }
+    let own = Selection::all(request.context).into_iter().find(|it| it.identity.is_same(&local.identity))?;
+    own.namespace().map(str::to_owned)
+}
+
 /// Chooses among the instance and the selected contexts, none of which was named.
 fn infer(request: &Request<'_>, local: Local) -> anyhow::Result<Choice> {
     let is_candidate = match request.reach {
@@ -242,7 +268,12 @@ fn infer(request: &Request<'_>, local: Local) -> anyhow::Result<Choice> {
     }
     if is_candidate || others.is_empty() {
         note(request, &local.to_string(), &others, &local);
-        return Choice::of_local(request, local);
+        let namespace = selected_namespace(request, &local);
+        let choice = Choice::of_local(request, local)?;
+        return match namespace {
+            Some(namespace) => choice.in_namespace(&namespace),
+            None => Ok(choice),
+        };
     }
     let chosen = others.remove(0);
     let files = chosen.usable_files()?;

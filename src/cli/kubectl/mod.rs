@@ -73,8 +73,16 @@ pub fn run(args: KubectlArgs) -> anyhow::Result<ExitCode> {
 fn kubeconfig(arguments: &Arguments<'_>) -> anyhow::Result<Option<OsString>> {
     let lookup = Lookup::new(None, None);
     let request = arguments.request(&lookup);
+    let names_file = request.kubeconfig.is_some() || choice::variable().is_some();
+    if arguments.is_config()
+        && !names_file
+        && !lookup.is_named()
+        && let Some(files) = choice::user_kubeconfig(request.context)?
+    {
+        return Ok(Some(std::env::join_paths(files)?));
+    }
     let choice = choice::choose(&request)?;
-    if request.kubeconfig.is_some() || choice::variable().is_some() {
+    if names_file {
         return Ok(None);
     }
     Ok(Some(std::env::join_paths(if arguments.is_config() { choice.sources } else { choice.files })?))

@@ -61,6 +61,7 @@ fn a_change_needs_a_choice_while_another_context_is_current_and_after_its_remova
     }
     machine.assert_fails(UNINSTALL, "add CORACLE_DATA_DIR=");
     machine.assert_fails(CHANGES[0], "add --context coracle-dev");
+    machine.assert_fails(CHANGES[0], &format!("add --kubeconfig {}", server.data_dir().display()));
     machine.assert_fails("coracle token create", &format!("add --data-dir {}", server.data_dir().display()));
     assert_eq!(machine.run(&format!("coracle kubectl {MARK}")), "installed");
     assert!(notes(&machine, "coracle kubectl get nodes").contains("add --context coracle-dev"));
@@ -131,6 +132,51 @@ fn a_context_of_the_installed_cluster_needs_no_choice() {
     ));
     machine.assert_fails(&format!("KUBECONFIG=$DIR/home/listed sudo {}", CHANGES[0]), UNCLEAR);
     machine.run(&format!("sudo {}", CHANGES[0]));
+}
+
+#[test]
+fn config_commands_act_on_the_kubeconfig_of_the_user() {
+    let (machine, server) = machine_with_server();
+    machine.run("coracle kubectl config view --raw >home/.kube/config");
+    for (owner, sudo) in [(0, ""), (4321, SUDO)] {
+        machine.run(&format!("chown -R {owner}:{owner} home"));
+        // The first is as `dev down` leaves it.
+        for preparation in ["set current-context gone", "unset current-context"] {
+            machine.run(&format!("kubectl config {preparation}; {sudo} coracle kubectl config use-context default"));
+            assert_eq!(machine.run("kubectl config current-context"), "default", "{sudo} {preparation}");
+        }
+    }
+    machine.run("chown -R 0:0 home; coracle kubectl config rename-context default mine");
+    assert_eq!(machine.run("coracle kubectl config current-context"), "mine");
+    let named = format!("CORACLE_DATA_DIR={} coracle kubectl config current-context", server.data_dir().display());
+    assert_eq!(machine.run(&named), "default");
+    machine.assert_fails(&format!("{SUDO} coracle kubectl config use-context mine"), "is not yours");
+}
+
+#[test]
+fn a_context_of_the_installed_cluster_gives_the_namespace() {
+    let (machine, server) = machine_with_server();
+    machine.run(&format!("cp {} home/.kube/config", server.kubeconfig().display()));
+    machine.run("kubectl create namespace shop; kubectl config set-context --current --namespace shop");
+    machine.run("chown -R 4321:4321 home");
+    let named = format!("CORACLE_DATA_DIR={}", server.data_dir().display());
+    for (variables, flags, expected) in [
+        ("", "", "shop"),
+        (SUDO, "", "shop"),
+        ("", "--context default", "shop"),
+        ("", "-n default", "default"),
+        (&named, "", "default"),
+    ] {
+        let create =
+            format!("{variables} coracle kubectl {flags} create configmap x -o 'jsonpath={{.metadata.namespace}}'");
+        assert_eq!(machine.run(&create), expected, "{variables} {flags}");
+        machine.run(&format!("kubectl -n {expected} delete configmap x"));
+        let printed = notes(&machine, &format!("{variables} coracle deleted-pods list {flags}"));
+        assert!(printed.contains(&format!("in the namespace {expected}")), "{variables} {flags}: {printed}");
+    }
+    machine.assert_fails(CHANGES[0], "your context has the namespace shop");
+    // Unlike `--namespace`, a context lets a manifest name another one.
+    machine.run("kubectl -n default get configmap mark -o yaml | coracle kubectl delete -f -");
 }
 
 #[test]
