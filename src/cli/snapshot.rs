@@ -92,8 +92,9 @@ pub fn run(args: SnapshotArgs) -> anyhow::Result<ExitCode> {
         SnapshotCommand::Ls { output } => invocation.list(output)?,
         SnapshotCommand::Prune { keep, name, yes } => invocation.prune(keep, name, yes)?,
         SnapshotCommand::Delete { names, yes } => {
-            let list = terminal::lines(&names);
-            terminal::consent(yes, &format!("These snapshots will be deleted for good, locally and in S3:{list}"))?;
+            if !yes {
+                invocation.confirm_delete(&names)?;
+            }
             names.into_iter().try_for_each(|name| invocation.delete(name))?;
         }
         SnapshotCommand::Restore(args) => invocation.restore(&args)?,
@@ -233,15 +234,15 @@ impl Invocation {
         listed
     }
 
-    /// Each new snapshot of the series condemns an older one, so the question lists them all. Returns the reason if it could not
-    /// list those in S3, which must not keep a full disk from being pruned.
+    /// The question lists the whole series if only the server can tell which snapshots are the newest. Returns the reason if it
+    /// could not list those in S3, which must not keep a full disk from being pruned.
     fn confirm_prune(&self, keep: Option<usize>, name: Option<&str>) -> anyhow::Result<Option<anyhow::Error>> {
         let settings = self.settings()?;
         let prefix = name.unwrap_or(&settings.name);
         let series = format!("{prefix}-{}-", settings.server);
         let kept =
             keep.map_or_else(|| "those that the retention keeps".to_owned(), |keep| format!("the newest {keep}"));
-        let consequence = format!("Of these snapshots, all but {kept} in each place will be deleted for good:");
+        let of_series = format!("Of these snapshots, all but {kept} in each place will be deleted for good:");
         let mut confirmed = terminal::Confirmed::default();
         let mut s3_failure = None;
         loop {
@@ -250,7 +251,14 @@ impl Invocation {
                 s3_failure = self.remote(Operation::List).map(|copies| all.extend(copies)).err();
             }
             all.retain(|it| prefix.is_empty() || it.name.starts_with(&series));
-            if !confirmed.prompt(&consequence, all.iter().map(|it| it.path.display().to_string()).collect())? {
+            let consequence = if is_one_history(&all) {
+                all.truncate(all.len().saturating_sub(keep.unwrap_or(settings.retention)));
+                "These snapshots will be deleted for good:"
+            } else {
+                of_series.as_str()
+            };
+            let paths = Vec::from_iter(all.iter().map(|it| it.path.display().to_string()));
+            if paths.is_empty() || !confirmed.prompt(consequence, paths)? {
                 return Ok(s3_failure);
             }
         }
@@ -275,6 +283,15 @@ impl Invocation {
         Ok(())
     }
 
+    fn confirm_delete(&self, names: &[String]) -> anyhow::Result<()> {
+        let is_only_local = self.remote(Operation::List).is_ok_and(|copies| copies.is_empty());
+        let places = if is_only_local { "" } else { ", locally and in S3" };
+        terminal::consent(
+            false,
+            &format!("These snapshots will be deleted for good{places}:{}", terminal::lines(names)),
+        )
+    }
+
     fn delete(&self, name: String) -> anyhow::Result<()> {
         let request = SnapshotRequest { name: Some(name.clone()), ..SnapshotRequest::default() };
         if print_deleted(&snapshots::delete(&coracle_raft::aside::dir(&self.db()), &name)?) > 0 {
@@ -289,6 +306,12 @@ impl Invocation {
         }
         Ok(())
     }
+}
+
+/// Whether all are local files whose order by date is also that by revision, which the retention follows.
+fn is_one_history(all: &[Snapshot]) -> bool {
+    let heads: Result<Vec<_>, _> = all.iter().map(|it| coracle_raft::snapshot_head(&it.path)).collect();
+    heads.is_ok_and(|heads| heads.is_sorted_by(|a, b| a.cluster == b.cluster && a.revision <= b.revision))
 }
 
 /// Whether the running server is an earlier version that lacks an [`Operation`].

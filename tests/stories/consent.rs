@@ -64,6 +64,23 @@ fn without_a_terminal_nothing_is_deleted_for_good() {
 }
 
 #[test]
+fn a_question_about_snapshots_names_only_what_is_deleted() {
+    let server = Server::start(&["--disable-agent"]);
+    let [old, new] = [(); 2].map(|()| server.coracle(&["snapshot", "save"]).split(' ').next().unwrap().to_owned());
+    let prune = ["snapshot", "prune", "--name=on-demand", "--keep=1"];
+    let refusal = server.coracle(&prune);
+    assert!(refusal.contains(&old), "{refusal}");
+    assert!(!refusal.contains(&new), "{refusal}");
+    let refusal = server.coracle(&["snapshot", "delete", &old]);
+    assert!(refusal.contains("will be deleted for good:"), "{refusal}");
+    let shown = on_terminal(&server.host, &prune.join(" "), &server.data_dir(), &mut agree_after(|| {}));
+    assert!(shown.contains(&format!("deleted {old}")), "{shown}");
+    let printed = server.coracle(&prune);
+    assert!(printed.contains("0 snapshots deleted"), "{printed}");
+    assert!(Path::new(&new).exists());
+}
+
+#[test]
 fn only_a_yes_on_the_terminal_is_consent() {
     let (host, dir) = (Host::new(), tempfile::tempdir().unwrap());
     let files = ["server/coracle.pid", "storage/db/table"];
