@@ -1,6 +1,6 @@
 //! Device rules of cgroup version 2: a small BPF program attached to the container's cgroup.
 //!
-//! libcontainer 0.7 applies none there. The program is the list of rules in order; what no rule allows is refused
+//! libcontainer applies none there. The program is the list of rules in order; what no rule allows is refused
 //! (`BPF_PROG_TYPE_CGROUP_DEVICE`, bpf(2)).
 
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! `/proc`, `/dev`, `/sys` and their like on kernels without `mount_setattr(2)`, which libcontainer 0.7 calls for every mount.
+//! `/proc`, `/dev`, `/sys` and their like on kernels without `mount_setattr(2)`, which libcontainer calls for every mount.
 //!
 //! There the specification has no mounts, and the helper makes them with `mount(2)`.
 

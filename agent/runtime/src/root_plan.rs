@@ -1,6 +1,6 @@
 //! What is mounted into a container after libcontainer has entered its root, as a pure function.
 //!
-//! libcontainer 0.7 mounts only the kernel's file systems. Its bind mounts fail at dangling links, share one propagation, keep
+//! libcontainer mounts only the kernel's file systems. Its bind mounts fail at dangling links, need `mount_setattr(2)`, keep
 //! the `noexec` of their source and leave the cgroups of version 1 writable, so `super::root_setup` carries out this plan.
 
 use std::path::{Component, Path, PathBuf};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use coracle_host::idmap;
@@ -76,7 +76,6 @@ impl RootSetup {
         let null = mount_point::open(Path::new("/dev/null")).map_err(failed("open /dev/null".to_owned()))?;
         // libcontainer misnames this link. Nothing depends on it.
         let _ = fs::rename("/dev/kcore", "/dev/core");
-        restrict_folders(Path::new("/dev")).map_err(failed("set the modes of directories in /dev".to_owned()))?;
         for (path, target) in &self.plan.links {
             symlink(target, path).map_err(failed(format!("create {}", path.display())))?;
         }
@@ -121,20 +120,6 @@ pub(crate) fn attach_before_hooks(bundle: &Path) -> Result<(), String> {
         });
         attached.map_err(|error| mount_error(bind, &error))
     })
-}
-
-/// libcontainer creates the folders of devices with mode 777, so any user could replace a device. Other mounts are left alone.
-fn restrict_folders(parent: &Path) -> io::Result<()> {
-    let device = fs::metadata(parent)?.dev();
-    for entry in fs::read_dir(parent)? {
-        let entry = entry?;
-        let is_open = |found: fs::Metadata| found.dev() == device && found.mode() & 0o7777 == 0o777;
-        if entry.file_type()?.is_dir() && entry.metadata().is_ok_and(is_open) {
-            fs::set_permissions(entry.path(), fs::Permissions::from_mode(0o755))?;
-            restrict_folders(&entry.path())?;
-        }
-    }
-    Ok(())
 }
 
 fn load(bundle: &Path) -> Result<RootPlan, String> {
@@ -217,23 +202,5 @@ fn mask(path: &str, target: &OwnedFd, null: &OwnedFd, mount_label: Option<&str>)
             Ok(mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::MS_RDONLY, options.as_deref())?)
         }
         Kind::File => idmap::attach_at(&idmap::copy_at(null.as_raw_fd(), Path::new(""), None, false)?, target),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_their_owner_can_write_to_the_folders_of_devices() {
-        let dev = tempfile::tempdir().unwrap();
-        let folders = [("bus", 0o777), ("bus/usb", 0o777), ("shm", 0o1777)].map(|(name, mode)| {
-            let path = dev.path().join(name);
-            fs::create_dir(&path).unwrap();
-            fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
-            path
-        });
-        restrict_folders(dev.path()).unwrap();
-        assert_eq!(folders.map(|path| fs::metadata(path).unwrap().mode() & 0o7777), [0o755, 0o755, 0o1777]);
     }
 }

@@ -1,7 +1,7 @@
 //! The OCI runtime specification of a container, as a pure function of what is wanted and what the node is.
 //!
 //! Limits are not in it: [`super::cgroup`] writes them. Nor are capabilities and seccomp: [`super::helper`] takes them.
-//! Nor are volumes and masks: see [`super::root_plan`]. libcontainer 0.7 is given only what it does right.
+//! Nor are volumes and masks: see [`super::root_plan`]. libcontainer is given only what it does right.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -137,7 +137,7 @@ pub fn spec(input: &SpecInput<'_>) -> Result<Value, RuntimeError> {
         "args": arguments(config, input.image)?,
         "cwd": "/",
     });
-    // Present and false makes libcontainer load the filter after the capabilities are gone, which fails.
+    // Present and false makes youki 0.7, a possible handler, load the filter after the capabilities are gone, which fails.
     if context.no_new_privs {
         process["noNewPrivileges"] = json!(true);
     }
@@ -214,7 +214,7 @@ fn mounts(input: &SpecInput<'_>) -> Value {
     Value::Array(list)
 }
 
-/// libcontainer 0.7 creates devices only there; others are bound.
+/// Only there are device nodes created. Elsewhere a volume could hide them or `nodev` disable them, so they are bound.
 pub(crate) fn is_in_dev(path: &str) -> bool {
     path.starts_with("/dev/")
 }

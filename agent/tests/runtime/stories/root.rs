@@ -106,18 +106,21 @@ pub async fn each_mount_has_its_own_flags() {
 
 pub async fn the_agents_umask_does_not_reach_containers() {
     let node = Node::new().await;
-    let show = "umask; stat -c %a /made /way";
+    let show = "umask; stat -c %a /made /way /dev/bus /dev/bus/usb";
     let mut config = node.script(&format!("{show}; exec sleep 1000"));
     config.working_dir = "/made".into();
     config.mounts = vec![bind(&node.folder.path().join("volume"), "/way/in")];
+    // libcontainer clears the umask for devices. In a directory with mode 777, any user could replace one.
+    config.devices =
+        vec![Device { container_path: "/dev/bus/usb/1".into(), host_path: "/dev/zero".into(), ..Default::default() }];
     let before = umask(Mode::from_bits_truncate(0o077));
     let sandbox = node.runtime.run_pod_sandbox(&node.pod()).await;
     umask(before);
     let sandbox = sandbox.unwrap();
     let id = node.runtime.create_container(&sandbox, &config).await.unwrap();
     node.runtime.start_container(&id).await.unwrap();
-    assert_eq!(node.said(&id, 3).await, "0022\n755\n755\n");
-    assert_eq!(node.sh(&id, show).await.1, "0022\n755\n755\n");
+    assert_eq!(node.said(&id, 5).await, "0022\n755\n755\n755\n755\n");
+    assert_eq!(node.sh(&id, show).await.1, "0022\n755\n755\n755\n755\n");
     node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
 }
 
