@@ -136,6 +136,9 @@ pub fn spec(input: &SpecInput<'_>) -> Result<Value, RuntimeError> {
         "user": {"uid": 0, "gid": 0},
         "args": arguments(config, input.image)?,
         "cwd": "/",
+        // The program gets the environment of the record instead. Without HOME here, libcontainer calls getpwuid_r(3) in the
+        // container's root with every capability, and glibc loads the libraries that the image's `nsswitch.conf` names.
+        "env": ["HOME=/"],
     });
     // Present and false makes youki 0.7, a possible handler, load the filter after the capabilities are gone, which fails.
     if context.no_new_privs {
