@@ -208,6 +208,10 @@ fn mounts(input: &SpecInput<'_>) -> Value {
             entry("/sys/fs/cgroup", "tmpfs", &["nosuid", "noexec", "nodev", "mode=755"])
         },
     ];
+    // libcontainer and runc write the label to the root of this file system, which would be the node's. mq_open(3) needs no mount.
+    if input.mount_label.is_some() && context.namespace_options.ipc == NamespaceMode::Node {
+        list.retain(|default| default["type"] != "mqueue");
+    }
     // A volume replaces the default of the same place. libcontainer itself uses the others, which are mounted over.
     let replaceable = |place: &str| place == "/dev/mqueue" || (place == "/sys/fs/cgroup" && input.cgroup_v2);
     for place in input.config.mounts.iter().map(|mount| clean(&mount.container_path)).filter(|place| replaceable(place))

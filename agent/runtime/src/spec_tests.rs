@@ -7,6 +7,10 @@ fn golden(name: &str, value: &Value) {
 }
 
 fn made(config: &ContainerConfig) -> Value {
+    made_with_label(config, None)
+}
+
+fn made_with_label(config: &ContainerConfig, mount_label: Option<&str>) -> Value {
     let image = ImageConfig {
         env: vec!["PATH=/bin".into(), "KEEP=image".into(), "HOME=".into(), "GONE=1".into(), "GONE".into()],
         entrypoint: vec!["/entry".into()],
@@ -27,7 +31,7 @@ fn made(config: &ContainerConfig) -> Value {
         cgroup_v2: false,
         cgroup_folders: vec!["/sys/fs/cgroup/cpu,cpuacct/coracle-1/kubepods/pod1/c".into()],
         devices: Vec::new(),
-        mount_label: None,
+        mount_label: mount_label.map(str::to_owned),
         image_volumes: Vec::new(),
         thermal_paths: vec!["/sys/devices/system/cpu/cpu0/thermal_throttle".into()],
     };
@@ -110,6 +114,16 @@ fn a_privileged_container_of_the_node() {
         ..ContainerConfig::default()
     };
     golden("privileged.json", &made(&config));
+}
+
+#[test]
+fn the_nodes_message_queues_do_not_get_the_label_of_a_container() {
+    for (ipc, is_mounted) in [(NamespaceMode::Pod, true), (NamespaceMode::Node, false)] {
+        let mut config = ContainerConfig::default();
+        config.linux.security_context.namespace_options.ipc = ipc;
+        let made = made_with_label(&config, Some("system_u:object_r:container_file_t:s0"));
+        assert_eq!(made["mounts"].as_array().unwrap().iter().any(|mount| mount["type"] == "mqueue"), is_mounted);
+    }
 }
 
 #[test]
