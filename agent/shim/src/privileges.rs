@@ -131,8 +131,11 @@ fn set_capabilities(sets: &CapabilitySets) -> Result<(), String> {
 /// Loads a compiled seccomp filter.
 pub fn load_filter(bytes: &[u8]) -> Result<(), String> {
     const INSTRUCTION: usize = size_of::<libc::sock_filter>();
-    let mut program: Vec<libc::sock_filter> = bytes
-        .chunks_exact(INSTRUCTION)
+    let (instructions, []) = bytes.as_chunks::<INSTRUCTION>() else {
+        return Err("the seccomp filter is corrupt".to_owned());
+    };
+    let mut program: Vec<libc::sock_filter> = instructions
+        .iter()
         .map(|c| libc::sock_filter {
             code: u16::from_ne_bytes([c[0], c[1]]),
             jt: c[2],
@@ -140,9 +143,6 @@ pub fn load_filter(bytes: &[u8]) -> Result<(), String> {
             k: u32::from_ne_bytes([c[4], c[5], c[6], c[7]]),
         })
         .collect();
-    if program.len() * INSTRUCTION != bytes.len() {
-        return Err("the seccomp filter is corrupt".to_owned());
-    }
     load_program(&mut program)
 }
 
