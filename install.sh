@@ -754,21 +754,52 @@ install_packages() { # what for, packages
 	apt_get install -y -qq --no-install-recommends $2 || die "apt-get could not install $2"
 }
 
+# Puts a cargo on PATH that can build the checkout, or fails with the command that installs one. The tests use this function too.
+install_rust() { # checkout
+	rust_needed=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' "$1/Cargo.toml") rust_found=
+	PATH=$PATH:${HOME:-/root}/.cargo/bin
+	# sudo hides the toolchains of its caller. They are run without rustup, which would leave files of root among them.
+	rust_of_caller=$(getent passwd "${SUDO_USER:-}" | cut -d: -f6 || true)/.rustup
+	# The patterns match the numbered toolchains and `stable`.
+	for cargo in cargo "${RUSTUP_HOME:-${HOME:-/root}/.rustup}"/toolchains/[1s]*/bin/cargo "$rust_of_caller"/toolchains/[1s]*/bin/cargo; do
+		rust_version=$(RUSTUP_AUTO_INSTALL=0 "$cargo" --version 2>/dev/null | cut -d' ' -f2 || true)
+		if printf '%s\n' "$rust_needed" "$rust_version" | sort -cV 2>/dev/null; then
+			[ "$cargo" = cargo ] || PATH=${cargo%/*}:$PATH
+			return 0
+		fi
+		rust_found=${rust_found:-$rust_version}
+	done
+	rust_version=$(cat "$1/.ci/rust-version")
+	# Debian has rustup since version 13. It conflicts with Debian's cargo, which must not be removed unasked.
+	if ! command -v rustup >/dev/null && [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
+		apt_get update -qq || true
+		apt_get install -y -qq --no-install-recommends --no-remove ca-certificates rustup || true
+	fi
+	rust_command="curl -sSf https://sh.rustup.rs | sh -s -- -y --default-toolchain $rust_version"
+	if command -v rustup >/dev/null; then
+		rust_command="rustup toolchain install $rust_version --no-self-update --profile minimal --component clippy,rustfmt"
+		if $rust_command >&2 && cargo=$(rustup which --toolchain "$rust_version" cargo); then
+			PATH=${cargo%/*}:$PATH
+			return 0
+		fi
+	fi
+	printf '%s\n' "the build needs Rust $rust_needed or later (found: ${rust_found:-none}); install it with:" "  $rust_command" >&2
+	return 1
+}
+
 build() {
 	# A dependency needs a correction for 32 bits, which only tests/cross/rustc applies.
 	if [ "$ARCH" = armv7 ] || [ "$(getconf LONG_BIT 2>/dev/null)" = 32 ]; then
 		die "Coracle cannot be built on a 32-bit system: install a release, or run 'tests/cross/build dist $ARCH' in a checkout on amd64, copy the binary to $BIN and run this script with INSTALL_CORACLE_SKIP_DOWNLOAD=true; nothing was installed"
 	fi
+	install_rust "$HERE" || die "nothing was installed"
 	missing=
 	have cc || missing="$missing gcc libc6-dev"
 	have make || missing="$missing make"
 	[ -n "$(find /usr/lib* -name libseccomp.a 2>/dev/null | head -n1)" ] || missing="$missing libseccomp-dev"
 	[ -f /usr/include/linux/netlink.h ] || missing="$missing linux-libc-dev"
-	[ ! -x "${HOME:-/root}/.cargo/bin/cargo" ] || PATH=$PATH:${HOME:-/root}/.cargo/bin
-	have cargo || missing="$missing cargo-web rustc-web"
 	[ -f /etc/ssl/certs/ca-certificates.crt ] || missing="$missing ca-certificates"
 	[ -z "$missing" ] || install_packages building "${missing# }"
-	have cargo || die "there is still no cargo on this machine"
 	say "building the release binary (10 to 30 minutes on two cores, and 2.4 GiB of memory) with $(cargo --version)"
 	(cd "$HERE" && cargo build --release --locked --package coracle) || die "the build failed"
 	# If the newer files were no sources, cargo has left the binary as it was.
@@ -1329,10 +1360,10 @@ main() {
 		[ "$COMMAND" = server ] || die "--quickstart works only for a server, not for an agent"
 		[ -n "$EXAMPLE" ] || [ -f "$HERE/examples/web.yaml" ] ||
 			die "--quickstart requires examples/web.yaml: run it in a checkout, or use the install.sh of a release"
-		have curl || install_packages "the quick start" curl
 	fi
 	choose_folder
 	get_binary
+	! is "$QUICKSTART" || have curl || install_packages "the quick start" curl
 	! as_k3s || link_k3s_directories
 	keep_earlier_settings
 	# An agent has no use for it, and a variable may be set for all machines.

@@ -5,7 +5,7 @@
 install_flannel() {
 	install_packages containernetworking-plugins iptables nftables
 	require_program micromamba "it installs kube-proxy from conda-forge"
-	[ -x "$tools/kube-proxy/bin/kube-proxy" ] || micromamba create -q -y -p "$tools/kube-proxy" -c conda-forge kubernetes-node=1.34.3 >&2
+	install_from_conda kube-proxy kubernetes-node=1.34.3
 	flannel=$("$here/../support/flannel")
 }
 

@@ -1,4 +1,4 @@
-//! `install.sh` in a checkout, where scripts stand for cargo and apt.
+//! `install.sh` in a checkout, where scripts stand for cargo, rustup and apt.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -19,22 +19,24 @@ struct Checkout {
 impl Checkout {
     fn new() -> Checkout {
         let checkout = Checkout { host: Host::new(), dir: tempfile::tempdir().unwrap() };
-        for folder in ["src", "path", "target/release"] {
+        for folder in [".ci", "src", "path", "target/release"] {
             fs::create_dir_all(checkout.path(folder)).unwrap();
         }
         fs::copy(concat!(env!("CARGO_MANIFEST_DIR"), "/install.sh"), checkout.path("install.sh")).unwrap();
-        fs::write(checkout.path("Cargo.toml"), "name = \"coracle\"\n").unwrap();
+        fs::write(checkout.path("Cargo.toml"), "name = \"coracle\"\nrust-version = \"1.100\"\n").unwrap();
+        fs::write(checkout.path(".ci/rust-version"), "1.100.1\n").unwrap();
         fs::write(checkout.path("src/main.rs"), "").unwrap();
-        let build = format!("echo cargo >>calls; cp '{}' target/release/coracle", binary().display());
-        checkout.script("cargo", &format!("[ \"$1\" = build ] || exit 0\n{build}"));
+        checkout.cargo("path/cargo", "1.100.0", "cargo");
         // Without make, a build begins with the installation of packages.
         for entry in ["/usr/bin", "/usr/sbin"].into_iter().flat_map(|folder| fs::read_dir(folder).unwrap()) {
             let program = entry.unwrap().path();
             let link = checkout.path("path").join(program.file_name().unwrap());
-            if !link.is_symlink() && !link.exists() && !link.ends_with("make") && !link.ends_with("apt-get") {
+            let is_hidden = ["make", "apt-get", "rustup", "getent"].iter().any(|name| link.ends_with(name));
+            if !link.is_symlink() && !link.exists() && !is_hidden {
                 symlink(program, link).unwrap();
             }
         }
+        checkout.script("getent", "[ \"$2\" = jane ] && echo \"jane:x:1000:1000::$PWD/jane:/bin/sh\"");
         checkout
     }
 
@@ -43,7 +45,18 @@ impl Checkout {
     }
 
     fn script(&self, name: &str, body: &str) {
-        let path = self.path("path").join(name);
+        self.program(&format!("path/{name}"), body);
+    }
+
+    /// Writes a cargo of this version, whose builds appear as `call`.
+    fn cargo(&self, path: &str, version: &str, call: &str) {
+        let build = format!("echo {call} >>calls; cp '{}' target/release/coracle", binary().display());
+        self.program(path, &format!("[ \"$1\" = build ] || exec echo 'cargo {version} (0 2027-01-01)'\n{build}"));
+    }
+
+    fn program(&self, path: &str, body: &str) {
+        let path = self.path(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, format!("#!/bin/sh\n{body}\n")).unwrap();
         fs::set_permissions(path, PermissionsExt::from_mode(0o755)).unwrap();
     }
@@ -56,6 +69,7 @@ impl Checkout {
         command.current_dir(self.dir.path()).env("HOME", self.dir.path()).env("CORACLE_CONFIG_FILE", "/dev/null");
         command.env("INSTALL_CORACLE_BIN_DIR", self.path("bin")).env("CORACLE_DATA_DIR", self.path("data"));
         command.env("INSTALL_CORACLE_SKIP_SYSTEMD", "true").env("INSTALL_CORACLE_SKIP_START", "true");
+        command.env("SUDO_USER", "jane").env_remove("RUSTUP_HOME");
         let output = command.output().unwrap();
         if !output.status.success() {
             return Err(String::from_utf8_lossy(&output.stderr).into_owned());
@@ -74,6 +88,42 @@ fn the_binary_is_built_again_only_after_a_source_has_changed() {
     let pulled = SystemTime::now() + Duration::from_secs(5);
     File::open(checkout.path("src/main.rs")).unwrap().set_modified(pulled).unwrap();
     assert_eq!(checkout.install().unwrap(), "cargo ");
+}
+
+#[test]
+fn a_new_enough_toolchain_of_the_caller_of_sudo_is_used() {
+    let checkout = Checkout::new();
+    checkout.script("apt-get", "");
+    checkout.cargo("path/cargo", "1.96.0", "debian");
+    checkout.cargo(".rustup/toolchains/1.99.0-host/bin/cargo", "1.99.0", "root");
+    checkout.cargo("jane/.rustup/toolchains/stable-host/bin/cargo", "1.101.0", "jane");
+    assert_eq!(checkout.install().unwrap(), "jane ");
+}
+
+#[test]
+fn an_old_rust_is_superseded_through_the_package_rustup() {
+    let checkout = Checkout::new();
+    checkout.cargo("path/cargo", "1.96.0", "debian");
+    checkout.cargo("download/cargo", "1.100.1", "downloaded");
+    checkout.program("package/rustup", "[ $1 = which ] && exec echo $PWD/download/cargo; echo $2 $3 >>calls");
+    checkout.script("apt-get", "case $* in *--no-remove*rustup) cp package/rustup path; esac");
+    assert_eq!(checkout.install().unwrap(), "install 1.100.1 downloaded ");
+}
+
+#[test]
+fn without_a_way_to_get_rust_nothing_is_installed() {
+    let checkout = Checkout::new();
+    checkout.cargo("path/cargo", "1.96.0", "debian");
+    checkout.script("apt-get", "case $* in *rustup) exit 100 ;; install*) echo packages >>calls; esac");
+    let errors = checkout.install().unwrap_err();
+    assert!(errors.contains("needs Rust 1.100 or later (found: 1.96.0)"), "{errors}");
+    assert!(errors.contains("https://sh.rustup.rs | sh -s -- -y --default-toolchain 1.100.1"), "{errors}");
+
+    checkout.script("rustup", "exit 1");
+    let errors = checkout.install().unwrap_err();
+    assert!(errors.contains("rustup toolchain install 1.100.1"), "{errors}");
+    assert_eq!(fs::read_to_string(checkout.path("calls")).unwrap(), "");
+    assert!(!checkout.path("bin/coracle").exists());
 }
 
 #[test]

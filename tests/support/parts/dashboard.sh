@@ -3,8 +3,7 @@
 
 install_browser() {
 	install_packages chromium fonts-inter fonts-dejavu-core
-	command -v npm >/dev/null || install_packages npm
-	[ -d "$tools/browser/node_modules/axe-core" ] || npm install --ignore-scripts --prefix "$tools/browser" playwright-core@1.66.1 axe-core@4.14.1
+	install_node_modules browser playwright-core@1.66.1 axe-core@4.14.2
 }
 
 in_browser() { # arguments of node, which runs on the server of two hosts

@@ -11,12 +11,11 @@ registry_checks() { # program in tests/registry
 }
 
 tools_for_registry-clients() {
-	require_program micromamba "it installs Tilt from conda-forge"
 	install_packages buildah podman skopeo
 	install_kubectl
-	install_go <(echo 'go 1.24')
+	install_go
 	install_ko
-	[ -x "$tools/tilt/bin/tilt" ] || micromamba create -q -y -p "$tools/tilt" -c conda-forge tilt=0.36.3
+	install_from_conda tilt tilt=0.36.3
 	CGO_ENABLED=0 GOBIN=$tools/distribution-conformance go install -trimpath "$distribution_conformance"
 	export PATH=$PATH:$tools/ko/bin:$tools/tilt/bin:$tools/distribution-conformance
 }

@@ -58,22 +58,18 @@ part_dev-rounds() { stories --ignored --nocapture dev::rounds::; }
 part_growth() { step pairs --quick; pairs --count 500 --seed "$(commit_day)"; }
 part_fuzz-long() { tests/fuzz/long 20; }
 
-install_minio() {
-	[ -x "$tools/minio/bin/minio" ] || micromamba create -q -y -p "$tools/minio" -c conda-forge minio-server=2025.01.20.14.49.07
-}
+install_minio() { install_from_conda minio minio-server=2025.01.20.14.49.07; }
 # Debian has no helm, MinIO or SeaweedFS, and builds Prometheus without discovery in Kubernetes, so they come from conda-forge.
 tools_for_clients() {
 	local go=tests/stories/clients/go
-	require_program micromamba "it installs helm, Prometheus, MinIO and SeaweedFS from conda-forge"
-	[ -x "$tools/conda/bin/prometheus" ] || micromamba create -q -y -p "$tools/conda" -c conda-forge kubernetes-helm=4.2.0 prometheus=2.34.0
+	install_from_conda conda kubernetes-helm=4.2.0 prometheus=2.34.0
 	install_minio
-	[ -x "$tools/seaweedfs/bin/weed" ] || micromamba create -q -y -p "$tools/seaweedfs" -c conda-forge seaweedfs=4.18
-	[ -d "$tools/python/kubernetes-37.0.3.dist-info" ] || pip install -q --upgrade --root-user-action=ignore --target "$tools/python" kubernetes==37.0.3
+	install_from_conda seaweedfs seaweedfs=4.18
+	install_wheels python kubernetes==37.0.3
 	install_packages prometheus-alertmanager
 	install_go "$go/go.mod"
 	CGO_ENABLED=0 GOBIN=$tools/go go install -C "$go" -trimpath -ldflags '-s -w' ./...
-	command -v npm >/dev/null || install_packages npm
-	[ -d "$tools/javascript/node_modules/@kubernetes" ] || npm install --ignore-scripts --prefix "$tools/javascript" @kubernetes/client-node@1.4.0
+	install_node_modules javascript @kubernetes/client-node@2.0.3
 	cargo install --locked --debug --path tests/stories/clients/kube-rs --target-dir "$tools/kube-rs" --root "$tools/kube-rs"
 	export PATH=$tools/conda/bin:$tools/minio/bin:$tools/seaweedfs/bin:$tools/go:$tools/kube-rs/bin:$PATH PYTHONPATH=$tools/python NODE_PATH=$tools/javascript/node_modules
 }
@@ -171,16 +167,12 @@ part_network-policy() {
 	CGO_ENABLED=0 go run -C tests/cyclonus -trimpath . >"$log/cyclonus.json"
 	CYCLONUS_STEPS=$log/cyclonus.json network tests::cyclonus
 }
-install_ko() {
-	[ ! -x "$tools/ko/bin/ko" ] || return 0
-	if command -v micromamba >/dev/null; then micromamba create -q -y -p "$tools/ko" -c conda-forge ko=0.18.1
-	else GOBIN=$tools/ko/bin go install github.com/google/ko@v0.18.1; fi
-}
+install_ko() { install_go_program ko github.com/google/ko 0.18.1; }
 part_real-images() {
 	local checks
 	install_packages buildah umoci mmdebstrap jq openssl tzdata
-	command -v mvn >/dev/null || install_packages maven
-	command -v javac >/dev/null || install_packages default-jdk-headless
+	require_program mvn "install Maven 3.10"
+	version_at_least "$(jlink --version 2>/dev/null)" 25 || fail "needs the programs of JDK 25 or later in PATH"
 	install_go tests/real-images/ko/go.mod
 	install_kubectl
 	install_ko
