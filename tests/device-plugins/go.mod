@@ -1,7 +1,7 @@
 // Pins the plug-in of tests/stories/devices/real.rs that is not part of Kubernetes.
 module coracle/tests/device-plugins
 
-go 1.26.0
+go 1.27
 
 require (
 	github.com/beorn7/perks v1.0.1 // indirect

@@ -1,6 +1,6 @@
 module coracle/tests/flanneld
 
-go 1.26.0
+go 1.27
 
 require github.com/flannel-io/flannel v0.28.4
 

@@ -1,6 +1,6 @@
 module coracle/tests/gateway-conformance
 
-go 1.26.0
+go 1.27
 
 tool sigs.k8s.io/gateway-api/conformance/echo-basic
 

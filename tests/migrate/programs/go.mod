@@ -1,7 +1,7 @@
 // Like the modules of cert-manager's own commands, this one needs a name below cert-manager's to import its webhook.
 module github.com/cert-manager/cert-manager/coracle-tests
 
-go 1.26.7
+go 1.27
 
 tool (
 	github.com/k3s-io/helm-controller
@@ -12,11 +12,6 @@ tool (
 require (
 	github.com/cert-manager/cert-manager v1.21.0
 	github.com/k3s-io/helm-controller v0.17.11
-	github.com/k3s-io/kine v0.17.8 // indirect
-	github.com/rancher/local-path-provisioner v0.0.37 // indirect
-)
-
-require (
 	github.com/spf13/pflag v1.0.10
 	golang.org/x/sync v0.25.0
 	k8s.io/klog/v2 v2.140.0
@@ -97,6 +92,7 @@ require (
 	github.com/jackc/puddle/v2 v2.2.3 // indirect
 	github.com/jonboulle/clockwork v0.5.0 // indirect
 	github.com/json-iterator/go v1.1.12 // indirect
+	github.com/k3s-io/kine v0.17.8 // indirect
 	github.com/klauspost/compress v1.20.5 // indirect
 	github.com/klauspost/cpuid/v2 v2.4.0 // indirect
 	github.com/klauspost/crc32 v1.3.0 // indirect
@@ -131,6 +127,7 @@ require (
 	github.com/prometheus/common v0.74.0 // indirect
 	github.com/prometheus/procfs v0.23.0 // indirect
 	github.com/rancher/lasso v0.2.7 // indirect
+	github.com/rancher/local-path-provisioner v0.0.37 // indirect
 	github.com/rancher/wrangler/v3 v3.5.1 // indirect
 	github.com/remyoudompheng/bigfft v0.0.0-20230129092748-24d4a6f8daec // indirect
 	github.com/robfig/cron/v3 v3.0.1 // indirect

@@ -1,6 +1,6 @@
 module coracle/tests/clients
 
-go 1.26.0
+go 1.27
 
 // All versions are those of tests/conformance, so that packages compiled for the conformance tests are reused.
 require (
