@@ -47,7 +47,7 @@ class Release:
 
     version: str
     url: str
-    key: "Key"
+    key: Key
     commit: str
     # The time of the commit, which every timestamp in the release takes.
     epoch: int

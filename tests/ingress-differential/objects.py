@@ -94,8 +94,10 @@ def issue_certificates(directory: Path) -> None:
     for name, (host, is_signed) in CERTIFICATES.items():
         key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", f"{name}.key", "-out", f"{name}.crt"]
         issuer = ["-CA", "ca.crt", "-CAkey", "ca.key", "-addext", "basicConstraints=CA:false"] if is_signed else []
+        # Python verifies strictly, and so requires this extension of an authority.
+        usage = ["-addext", "keyUsage=critical,digitalSignature,keyCertSign"] if name == "ca" else []
         subject = f"/C=DE/O=Shop, Inc./CN={name}/emailAddress=a@b.test"
-        output("openssl", "req", "-x509", *key, *issuer, "-subj", subject, "-addext", f"subjectAltName=DNS:{host}", cwd=directory)
+        output("openssl", "req", "-x509", *key, *issuer, *usage, "-subj", subject, "-addext", f"subjectAltName=DNS:{host}", cwd=directory)
 
 
 def shared(directory: Path) -> Iterator[Object]:
