@@ -3,7 +3,7 @@
 # registry; `imported.test/NAME:1` comes from the archive $cache/NAME.tar. Every base is local, and whatever talks to a
 # registry runs on the cluster's host, which has no uplink.
 
-declare -A base_of=([debian]='' [jib]=java [tomcat]=java)
+declare -A base_of=([debian]='' [jib]=jre [tomcat]=java)
 
 # image NAME: builds the image and its bases, unless their sources and this file are unchanged since the last build.
 image() {
@@ -47,7 +47,13 @@ build_debian() { # this machine's release, from this machine's sources
 	rm -r "$context"
 	push debian
 }
-build_java() { dockerfile java; push java; }
+build_java() { dockerfile java; }
+build_jre() { # Debian's Java is too old for the classes that this machine's JDK compiles
+	jlink --add-modules jdk.httpserver,jdk.management --no-header-files --no-man-pages --output "$work/jre/java"
+	"${buildah[@]}" build --pull-never --tag localhost/jre --file "$here/jre/Dockerfile" "$work/jre"
+	rm -r "$work/jre"
+	push jre
+}
 # Each step touches /run, so only a fixed time makes the layers of steps that change nothing identical.
 REPEATING=(--format docker --timestamp 0 --no-cache)
 build_buildah() { dockerfile buildah "${REPEATING[@]}"; push buildah; archive buildah docker-archive; }

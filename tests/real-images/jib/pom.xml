@@ -4,28 +4,27 @@
   <artifactId>server</artifactId>
   <version>1</version>
   <properties>
-    <maven.compiler.source>17</maven.compiler.source>
-    <maven.compiler.target>17</maven.compiler.target>
+    <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
   </properties>
   <build>
     <plugins>
       <plugin>
         <artifactId>maven-resources-plugin</artifactId>
-        <version>3.3.1</version>
+        <version>3.5.0</version>
       </plugin>
       <plugin>
         <artifactId>maven-compiler-plugin</artifactId>
-        <version>3.13.0</version>
+        <version>3.16.0</version>
       </plugin>
       <plugin>
         <groupId>com.google.cloud.tools</groupId>
         <artifactId>jib-maven-plugin</artifactId>
-        <version>3.4.6</version>
+        <version>3.5.4</version>
         <configuration>
           <!-- The test's registry serves plain HTTP on loopback. -->
           <allowInsecureRegistries>true</allowInsecureRegistries>
-          <from><image>${registry}/java:1</image></from>
+          <from><image>${registry}/jre:1</image></from>
           <to><image>${registry}/jib:1</image></to>
           <container>
             <user>1700:1700</user>

@@ -1,0 +1,3 @@
+FROM localhost/debian
+COPY java /opt/java
+ENV PATH=/opt/java/bin:$PATH
