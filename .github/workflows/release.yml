@@ -39,7 +39,7 @@ jobs:
   build:
     needs: notes
     runs-on: ubuntu-24.04
-    container: rust:bookworm
+    container: python:3.15-bookworm
     timeout-minutes: 180
     strategy:
       matrix:
@@ -60,7 +60,7 @@ jobs:
   package:
     needs: [test, build]
     runs-on: ubuntu-24.04
-    container: rust:bookworm
+    container: python:3.15-bookworm
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
@@ -69,7 +69,7 @@ jobs:
       - uses: ./.github/actions/rust
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false
       - uses: actions/download-artifact@v5
         with:

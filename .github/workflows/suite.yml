@@ -30,7 +30,7 @@ jobs:
     timeout-minutes: 355
     # The suites install Debian 12's packages, and create namespaces, cgroups and loop devices.
     container:
-      image: rust:bookworm
+      image: python:3.15-bookworm
       options: --privileged --cgroupns=host --init
       volumes:
         - /dev:/dev
@@ -50,13 +50,25 @@ jobs:
       - uses: actions/setup-go@v6
         timeout-minutes: 10
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           check-latest: true
           cache: false
       - uses: actions/setup-node@v5
         timeout-minutes: 10
         with:
-          node-version: 20
+          node-version: 26
+      - uses: actions/setup-java@v5
+        timeout-minutes: 10
+        with:
+          distribution: temurin
+          java-version: 25
+      - name: Install Maven
+        timeout-minutes: 10
+        env:
+          VERSION: 3.10.3
+        run: |
+          curl -sSf "https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven/$VERSION/apache-maven-$VERSION-bin.tar.gz" | tar -xz -C /opt
+          echo "/opt/apache-maven-$VERSION/bin" >>"$GITHUB_PATH"
       - uses: mamba-org/setup-micromamba@v2
         timeout-minutes: 10
         with:

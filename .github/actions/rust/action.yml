@@ -1,5 +1,5 @@
 name: rust
-description: Selects the compiler of .ci/rust-version for the rest of a job in a container with rustup.
+description: Installs the compiler of .ci/rust-version for the rest of a job in a container.
 
 inputs:
   arch:
@@ -19,5 +19,7 @@ runs:
         . tests/cross/architectures.sh
         select_architecture "$ARCH"
         version=$(cat .ci/rust-version)
-        rustup toolchain install "$version" --no-self-update --profile minimal --component clippy,rustfmt --target "$target"
+        curl -sSf https://sh.rustup.rs | sh -s -- -y --no-modify-path --default-toolchain none
+        echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
+        "$HOME/.cargo/bin/rustup" toolchain install "$version" --no-self-update --profile minimal --component clippy,rustfmt --target "$target"
         echo "RUSTUP_TOOLCHAIN=$version" >>"$GITHUB_ENV"
