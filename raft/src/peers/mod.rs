@@ -495,7 +495,7 @@ impl Peers {
         // Each peer has at most one request, which ends with its connection. A slow peer thus delays no other, and is measured.
         let mut requests = JoinSet::new();
         let mut pending: Vec<u64> = Vec::new();
-        for round in 0_u64.. {
+        for round in 0..=u64::MAX {
             tokio::time::sleep(PING_INTERVAL.mul_f64(rand::random_range(0.8..1.2))).await;
             let ids: Vec<u64> = self.known.lock().keys().copied().collect();
             if ids.is_empty() {

@@ -12,7 +12,7 @@ async fn writes_leases_compaction_snapshots_and_restarts_cause_no_difference() {
     let mut cluster = Cluster::with(3, options).await;
     let node = cluster.node(0).clone();
     let load = tokio::spawn(async move {
-        for n in 1u64.. {
+        for n in 1..=u64::MAX {
             let put = Op::Put { key: format!("/{}", n % 97).into(), value: vec![n as u8; 2000].into(), lease: n };
             for command in [
                 Command::LeaseGrant { id: n, ttl_seconds: 1 + n % 3 },

@@ -115,7 +115,7 @@ async fn write_forever(dir: &Path) {
     let clients = counts.into_iter().enumerate().map(|(client, next)| {
         let node = node.clone();
         tokio::spawn(async move {
-            for key in next.. {
+            for key in next..=u64::MAX {
                 let put = Op::Put { key: name(client, key), value: value(client, key), lease: 0 };
                 node.txn(Txn { then: vec![put], ..Txn::default() }).await.unwrap();
                 say(&format!("ack {client} {key}"));
