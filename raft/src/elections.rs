@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use openraft::ServerState;
-use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -14,6 +13,7 @@ use crate::entry::from_raft_vote;
 use crate::lease::{self, LEASE};
 use crate::node::Engine;
 use crate::peers::Peers;
+use crate::server_watch::ServerWatch;
 
 /// When the lease is over, a member waits a random time of this range before it calls an election, so that few do at
 /// once; less when the leader's connections broke, which is what a dead process looks like.
@@ -194,12 +194,12 @@ impl Contacts {
 
 /// Calls elections. openraft's own timer is off, because it would not follow the network or the disk.
 pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<Peers>, delay: Duration) {
-    let mut metrics = raft.server_metrics();
+    let mut metrics = ServerWatch::new(&raft);
     let mut stood = false;
-    let mut voted = (metrics.borrow_watched().vote, Instant::now());
+    let mut voted = (metrics.current().vote, Instant::now());
     loop {
         let stands = {
-            let now = metrics.borrow_watched();
+            let now = metrics.current();
             // A voter whose removal is not committed may have the only log that can commit it.
             let mut voters = now.membership_config.voter_ids().chain(now.committed_membership_config.voter_ids());
             now.state != ServerState::Leader && voters.any(|id| id == now.id)
@@ -216,7 +216,7 @@ pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<
             stood = true;
             contacts.begin();
         }
-        let (vote, slack) = (metrics.borrow_watched().vote, peers.slack());
+        let (vote, slack) = (metrics.current().vote, peers.slack());
         if voted.0 != vote {
             voted = (vote, Instant::now());
         }

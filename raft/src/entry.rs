@@ -204,7 +204,7 @@ mod tests {
 
     use super::*;
 
-    fn round_trip(payload: EntryPayload<Proposal, u64, Contact>) -> Entry {
+    fn round_trip(payload: EntryPayload<Proposal, Membership>) -> Entry {
         let id = LogId { term: 4, index: 9 };
         let written = to_wal(&openraft::Entry { log_id: to_raft_id(id), payload });
         assert_eq!(written.id, id);

@@ -14,6 +14,7 @@ use crate::log::Log;
 use crate::node::Engine;
 use crate::peers::Peers;
 use crate::pending::Pending;
+use crate::server_watch::ServerWatch;
 use crate::wal::LogId;
 
 /// A leader checks its disk and its lease this often; one that is about to act as such, more often.
@@ -86,7 +87,7 @@ impl<T: PartialEq> LastChange<T> {
 
 impl Follower {
     pub async fn run(self) {
-        let mut metrics = self.raft.server_metrics();
+        let mut metrics = ServerWatch::new(&self.raft);
         let mut applied = self.pending.applied();
         let mut stalled_since = None;
         let mut beaten: Option<Instant> = None;

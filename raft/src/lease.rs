@@ -20,7 +20,7 @@ use crate::wal::MAX_WRITE_TIME;
 /// For this time after its last contact with a leader, a member votes for no other; and a leader that reached no majority for this
 /// time doesn't act as one. On a slow network, members wait for [`Peers::slack`] longer before they act on its end.
 pub(crate) const LEASE: Duration = Duration::from_millis(1100);
-/// The engine waits this long for the response to a vote or a heartbeat. A broken connection ends the wait earlier.
+/// A member waits this long for the response to a vote or a heartbeat. A broken connection ends the wait earlier.
 pub(crate) const ENGINE_TIMEOUT: Duration = MAX_WRITE_TIME;
 
 /// This member's lease as the leader.
@@ -81,13 +81,14 @@ impl Voter<'_> {
     pub async fn vote(
         &self,
         mut request: VoteRequest<TypeConfig>,
+        is_transfer: bool,
     ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
         let refusal = refusal(self.raft);
-        if !request.leadership_transfer && self.has_leader(&refusal.vote) {
+        if !is_transfer && self.has_leader(&refusal.vote) {
             return Ok(refusal);
         }
-        // The flag only makes the engine disregard its own lease.
-        request.leadership_transfer = true;
+        // The engine disregards its own lease if the request names its current vote. The metrics lag while a vote is written.
+        request.leadership_transfer_from = Some(self.raft.with_raft_state(|state| *state.vote_ref()).await?);
         self.raft.vote(request).await
     }
 

@@ -16,6 +16,7 @@
 //! | `membership` | who is in the cluster, its byte form |
 //! | `members` | changes of the membership |
 //! | `leadership` | who leads, heartbeats, a leader with a slow disk |
+//! | `server_watch` | changes of this member's role, vote and membership |
 //! | `elections` | when a member calls an election |
 //! | `lease` | when a member refuses a candidate, and a leader a write |
 //! | `failover` | an early election when the leader's process is gone |
@@ -84,6 +85,7 @@ mod pending;
 mod propose;
 mod read;
 mod repair;
+mod server_watch;
 mod snapshot;
 mod snapshot_position;
 pub mod state_hash;

@@ -9,14 +9,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use coracle_tasks::memory::{Charge, Component, Shrink};
-use futures::Stream;
+use futures::{Stream, TryStreamExt};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use crate::entry::{
-    Entry, RaftLogId, RaftVote, TypeConfig, from_raft_id, from_raft_vote, from_wal, to_raft_id, to_raft_vote, to_wal,
+    Entry, Proposal, RaftLogId, RaftVote, TypeConfig, from_raft_id, from_raft_vote, from_wal, to_raft_id, to_raft_vote,
+    to_wal,
 };
 use crate::member::Hold;
 use crate::wal::{Done, Wal};
@@ -229,6 +230,50 @@ impl Log {
         Ok(entries)
     }
 
+    /// Reads a range in chunks.
+    pub fn stream(&self, range: impl RangeBounds<u64> + Clone) -> impl Stream<Item = io::Result<Entry>> {
+        // What is applied is read here. What is known to be committed must be there: leaving it out would lose it for good.
+        let needed = self.shared.wal.committed().map_or(0, |committed| committed.index + 1);
+        let (first, last) = self.clamp(range.clone());
+        let (start, end) = match (range.start_bound(), range.end_bound()) {
+            (Bound::Included(start), Bound::Excluded(end)) if *start < needed => (*start, last.max(needed.min(*end))),
+            _ => (first, last),
+        };
+        let state = (self.clone(), start, end, Vec::new().into_iter());
+        futures::stream::unfold(state, move |(log, at, end, mut ready)| async move {
+            if let Some(entry) = ready.next() {
+                return Some((Ok(entry), (log, at, end, ready)));
+            }
+            if at >= end {
+                return None;
+            }
+            if at > start {
+                // A long range must not occupy the thread.
+                tokio::task::yield_now().await;
+            }
+            match log.chunk(at, end) {
+                Ok(chunk) => {
+                    let next = at + chunk.len() as u64;
+                    let mut ready = chunk.into_iter();
+                    match ready.next() {
+                        Some(entry) => Some((Ok(entry), (log, next, end, ready))),
+                        None if at < needed => Some((Err(log.missing(at)), (log, end, end, ready))),
+                        None => None,
+                    }
+                }
+                Err(error) => Some((Err(error), (log, end, end, Vec::new().into_iter()))),
+            }
+        })
+    }
+
+    /// The commands of a committed entry.
+    pub fn proposal(&self, index: u64) -> io::Result<Proposal> {
+        match self.entry(index)? {
+            Some(Entry { payload: EntryPayload::Normal(proposal), .. }) => Ok(proposal),
+            _ => Err(self.missing(index)),
+        }
+    }
+
     fn missing(&self, index: u64) -> io::Error {
         let (first, end) = self.shared.wal.bounds();
         let cached = {
@@ -287,37 +332,17 @@ impl RaftLogReader<TypeConfig> for Log {
         self.chunk(start, end)
     }
 
+    /// Omits the commands, which the state machine reads with [`Log::proposal`]. The engine collects 1024 entries or more before it
+    /// applies them, whatever their size.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // What is applied is read here. What is known to be committed must be there: leaving it out would lose it for good.
-        let needed = self.shared.wal.committed().map_or(0, |committed| committed.index + 1);
-        let (first, last) = self.clamp(range.clone());
-        let (start, end) = match (range.start_bound(), range.end_bound()) {
-            (Bound::Included(start), Bound::Excluded(end)) if *start < needed => (*start, last.max(needed.min(*end))),
-            _ => (first, last),
-        };
-        let state = (self.clone(), start, end, Vec::new().into_iter());
-        futures::stream::unfold(state, move |(log, at, end, mut ready)| async move {
-            if let Some(entry) = ready.next() {
-                return Some((Ok(entry), (log, at, end, ready)));
+        self.stream(range).map_ok(|mut entry| {
+            if let EntryPayload::Normal(proposal) = &mut entry.payload {
+                proposal.commands = Arc::default();
             }
-            if at >= end {
-                return None;
-            }
-            match log.chunk(at, end) {
-                Ok(chunk) => {
-                    let next = at + chunk.len() as u64;
-                    let mut ready = chunk.into_iter();
-                    match ready.next() {
-                        Some(entry) => Some((Ok(entry), (log, next, end, ready))),
-                        None if at < needed => Some((Err(log.missing(at)), (log, end, end, ready))),
-                        None => None,
-                    }
-                }
-                Err(error) => Some((Err(error), (log, end, end, Vec::new().into_iter()))),
-            }
+            entry
         })
     }
 
@@ -417,6 +442,22 @@ mod tests {
         log.purge(to_raft_id(LogId { term: 1, index: 7 })).await.unwrap();
         let found = read(&mut log).await;
         assert!(found.len() == 1 && found[0].is_err(), "{found:?}");
+    }
+
+    #[tokio::test]
+    async fn entries_that_wait_to_be_applied_hold_no_commands() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = Log::new(Wal::open(dir.path(), WalOptions::new(1 << 20)).unwrap(), Arc::default(), None);
+        let command = crate::entry::frame_command(&coracle_store::Command::Compact { revision: 7 });
+        let proposal = Proposal { ticket: None, commands: Arc::new([command]) };
+        let log_id = to_raft_id(LogId { term: 1, index: 0 });
+        log.append([Entry { log_id, payload: EntryPayload::Normal(proposal.clone()) }], IOFlushed::noop())
+            .await
+            .unwrap();
+        let found: Vec<_> = log.entries_stream(0..1).await.try_collect().await.unwrap();
+        assert_eq!(found[0].payload, EntryPayload::Normal(Proposal { ticket: None, commands: Arc::default() }));
+        assert_eq!(log.proposal(0).unwrap(), proposal);
+        assert!(log.proposal(1).is_err());
     }
 
     #[tokio::test]

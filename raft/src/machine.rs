@@ -16,7 +16,7 @@ use bytes::Bytes;
 use coracle_store::writer::BATCH_BYTES;
 use coracle_store::{Pinned, StoreError, Writer, idle};
 use futures::{Stream, StreamExt, TryStreamExt};
-use openraft::storage::{EntryResponder, RaftLogReader, RaftSnapshotBuilder, RaftStateMachine};
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -250,6 +250,7 @@ pub(crate) struct StateMachine {
     snapshots: Arc<Snapshots>,
     pending: Arc<Pending>,
     identity: Arc<Identity>,
+    log: Log,
     applied: Applied,
     _in_use: watch::Receiver<()>,
 }
@@ -260,15 +261,17 @@ impl StateMachine {
         snapshots: Arc<Snapshots>,
         pending: Arc<Pending>,
         identity: Arc<Identity>,
+        log: Log,
         applied: Applied,
     ) -> Self {
-        StateMachine { _in_use: thread.machine.subscribe(), thread, snapshots, pending, identity, applied }
+        StateMachine { _in_use: thread.machine.subscribe(), thread, snapshots, pending, identity, log, applied }
     }
 
     /// Applies the entries that were committed before the start. openraft would read 64 at once, whatever their size.
-    pub async fn replay(&mut self, mut log: Log) -> io::Result<()> {
+    pub async fn replay(&mut self) -> io::Result<()> {
         let after = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
-        let entries = log.entries_stream(after(self.applied.last)..after(log.wal().committed())).await;
+        let log = self.log.clone();
+        let entries = log.stream(after(self.applied.last)..after(log.wal().committed()));
         self.apply(entries.map_ok(|entry| (entry, None)).boxed()).await
     }
 }
@@ -302,7 +305,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 applied.last = Some(from_raft_id(entry.log_id));
                 match entry.payload {
                     EntryPayload::Blank => {}
-                    EntryPayload::Normal(proposal) => {
+                    EntryPayload::Normal(mut proposal) => {
+                        // The entries that come through the engine lack their commands; see `Log::entries_stream`.
+                        if proposal.commands.is_empty() {
+                            proposal = self.log.proposal(entry.log_id.index)?;
+                        }
                         commands += proposal.commands.len();
                         comparisons = self.pending.markers.reached(&proposal);
                         bytes += proposal.size();

@@ -7,17 +7,19 @@ use std::time::Duration;
 use coracle_apimachinery::ordering::Order;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use openraft::{ChangeMembers, ServerState};
+use openraft::membership::{RaftMembership, RaftMembershipEdit};
+use openraft::{ChangeMembers, EntryPayload, Precondition, ServerState};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::entry::{Membership, from_raft_id};
+use crate::entry::{Membership, TypeConfig, from_raft_id};
 use crate::leadership::{Leader, successor};
 use crate::lease::{self, OwnLease};
 use crate::membership::{Contact, Peer};
 use crate::node::Engine;
 use crate::peers::Peers;
+use crate::server_watch::ServerWatch;
 
 /// Without a leader that does it, a change is given up after this time.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -254,11 +256,15 @@ impl Members {
             if lease::own(&self.raft, &self.peers) == OwnLease::Expired {
                 return Err(MembershipError::NoLeader);
             }
-            match self.raft.change_membership(changes.clone(), false).await {
-                Ok(_) => return Ok(()),
-                Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
-                    ChangeMembershipError::InProgress(_),
-                ))) => {
+            match self.step(&changes).await {
+                Ok(true) => return Ok(()),
+                Ok(false) => {}
+                Err(RaftError::APIError(
+                    ClientWriteError::PreconditionFailed(_)
+                    | ClientWriteError::ChangeMembershipError(
+                        ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+                    ),
+                )) => {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
@@ -273,10 +279,23 @@ impl Members {
         }
     }
 
+    /// Commits the next entry of a change. Returns whether it was the last.
+    async fn step(
+        &self,
+        changes: &ChangeMembers<u64, Contact>,
+    ) -> Result<bool, RaftError<TypeConfig, ClientWriteError<TypeConfig>>> {
+        let now = self.raft.with_raft_state(|state| state.membership_state.effective().clone()).await?;
+        let unchanged = [Precondition::LastMembershipLogId { last_membership_log_id: *now.log_id() }];
+        match plan_joint(now.membership(), changes) {
+            Some(joint) => self.raft.append_membership(joint, EntryPayload::Blank, unchanged).await.map(|_| false),
+            None => self.raft.change_membership_if(changes.clone(), false, unchanged).await.map(|_| true),
+        }
+    }
+
     /// Returns once the voters are no longer `known`. It never returns after the engine has ended.
     pub async fn voters_changed(&self, known: &BTreeSet<u64>) {
-        let mut metrics = self.raft.server_metrics();
-        while metrics.borrow_watched().membership_config.membership().voter_ids().eq(known.iter().copied()) {
+        let mut metrics = ServerWatch::new(&self.raft);
+        while metrics.current().membership_config.membership().voter_ids().eq(known.iter().copied()) {
             if metrics.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -286,13 +305,13 @@ impl Members {
     /// As the leader: gives learners that have caught up their vote, and ends changes that a former leader left half
     /// done. Runs until the engine ends.
     pub async fn promote(self: Arc<Self>) {
-        let mut metrics = self.raft.server_metrics();
+        let mut metrics = ServerWatch::new(&self.raft);
         let mut steady: BTreeMap<u64, u32> = BTreeMap::new();
         loop {
             let (leads, joint, learners) = {
-                let now = metrics.borrow_watched();
+                let now = metrics.current();
                 let membership = now.membership_config.membership();
-                let learners: Vec<u64> = membership.learner_ids().collect();
+                let learners: Vec<u64> = membership.non_write_voter_ids().collect();
                 (now.state == ServerState::Leader, membership.get_joint_config().len() > 1, learners)
             };
             if !leads || (learners.is_empty() && !joint) {
@@ -355,6 +374,17 @@ impl Members {
         let knows_members = matched >= *now.membership_config.log_id();
         knows_members && lag.is_some_and(|lag| lag <= CLOSE) && self.peers.is_reachable(learner)
     }
+}
+
+/// The joint membership that must be committed before a change, if the change leads to a new set of voters.
+///
+/// The engine would add or remove a single voter without one. The new set could then form a quorum before a majority of the old
+/// set knows of it, and that quorum might contain no witness of a claim ([`crate::holder`]).
+fn plan_joint(membership: &Membership, changes: &ChangeMembers<u64, Contact>) -> Option<Membership> {
+    // The engine reports an invalid change.
+    let goal = changes.clone().apply(membership, false).ok()?;
+    let is_new = !membership.get_joint_config().contains(goal.get_joint_config().last()?);
+    is_new.then(|| membership.joint_with(&goal))
 }
 
 /// What adding a member takes; None when it is one already.
@@ -459,6 +489,19 @@ mod tests {
         let Some(ChangeMembers::Batch(changes)) = plan_add(&now, &peer(9, 3), |id| id != 3).unwrap() else { panic!() };
         assert!(matches!(&changes[0], ChangeMembers::RemoveVoters(gone) if gone.contains(&3)));
         assert!(matches!(&changes[1], ChangeMembers::AddNodes(new) if new.contains_key(&9)));
+    }
+
+    #[test]
+    fn every_change_of_the_voters_passes_through_a_joint_membership() {
+        let now = membership(&[1, 2], &[3]);
+        let promotion = (ChangeMembers::AddVoterIds([3].into()), membership(&[1, 2, 3], &[]));
+        for (change, goal) in [promotion, (removal(&now, 2), membership(&[1], &[3]))] {
+            let joint = plan_joint(&now, &change).unwrap();
+            assert_eq!(joint.get_joint_config()[..], [BTreeSet::from([1, 2]), goal.voter_ids().collect()]);
+            assert_eq!(plan_joint(&joint, &change), None);
+            assert_eq!(change.apply(&joint, false).unwrap(), goal);
+        }
+        assert_eq!(plan_joint(&now, &removal(&now, 3)), None, "a learner");
     }
 
     #[test]

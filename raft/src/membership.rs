@@ -80,6 +80,9 @@ pub(crate) fn decode_membership(bytes: &mut Bytes) -> io::Result<Membership> {
         for _ in 0..u32_of(bytes)? {
             set.insert(u64_of(bytes)?);
         }
+        if set.is_empty() {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "a set of voters is empty"));
+        }
         sets.push(set);
     }
     let mut ids = Vec::new();
@@ -117,6 +120,12 @@ mod tests {
         let mut bytes = Bytes::from(out);
         assert_eq!(decode_membership(&mut bytes).unwrap(), membership());
         assert!(bytes.is_empty());
+    }
+
+    #[test]
+    fn an_empty_set_of_voters_is_an_error() {
+        let mut bytes = Bytes::from_static(&[1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(decode_membership(&mut bytes).unwrap_err().to_string(), "a set of voters is empty");
     }
 
     #[test]

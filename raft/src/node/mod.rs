@@ -405,7 +405,7 @@ impl Node {
     pub async fn shutdown(self) {
         self.transfer_leadership().await;
         // From here on this member must not pass for a leader: peers that it no longer answers would wait for it.
-        if let Err(error) = self.inner.raft.shutdown().await {
+        if let Err(error) = self.inner.raft.try_shutdown().await {
             tracing::warn!(%error, "the consensus engine did not shut down cleanly");
         }
         self.inner.closing.send_replace(true);

@@ -40,6 +40,7 @@ use crate::pending::Pending;
 use crate::propose::{Carrier, Proposer};
 use crate::read::{Reads, Rounds};
 use crate::repair;
+use crate::server_watch::ServerWatch;
 use crate::state_hash::StateHashes;
 use crate::upkeep;
 use crate::view;
@@ -92,9 +93,15 @@ impl Node {
         let broken = view.clone();
         let apply = ApplyThread::start(writer, pending.clone(), move || broken.distrust());
         let apply = Arc::new(apply.map_err(data_dir("starting a thread", &options.data_dir))?);
-        let mut machine =
-            StateMachine::new(apply.clone(), snapshots.clone(), pending.clone(), identity.clone(), applied);
-        machine.replay(log.clone()).await.map_err(engine)?;
+        let mut machine = StateMachine::new(
+            apply.clone(),
+            snapshots.clone(),
+            pending.clone(),
+            identity.clone(),
+            log.clone(),
+            applied,
+        );
+        machine.replay().await.map_err(engine)?;
         let own = Contact { name: options.name.clone(), address: options.address.clone() };
         let holders = Holders::new(identity.clone(), WeakLog::new(&log), &options);
         let peers =
@@ -295,6 +302,7 @@ fn config() -> Result<Config, openraft::ConfigError> {
     Config {
         cluster_name: "coracle".to_owned(),
         enable_tick: false,
+        enable_elect: false,
         // The engine requires that these three rise.
         heartbeat_interval: timeout,
         election_timeout_min: timeout + 1,
@@ -313,8 +321,8 @@ fn config() -> Result<Config, openraft::ConfigError> {
         // ([`holder`]) is filled again.
         allow_log_reversion: Some(true),
         // Proposals come gathered: a deep queue would only cost memory.
-        api_batch_capacity: 64,
-        backoff: "50ms 100ms 200ms ...800ms".to_owned(),
+        api_batch_capacity: Some(64),
+        backoff: Some("50ms 100ms 200ms ...800ms".to_owned()),
         ..Config::default()
     }
     .validate()
@@ -372,14 +380,14 @@ async fn lead(raft: &Engine) -> Result<(), StartError> {
 
 /// Notifies the others when this member has a new name or address.
 async fn announce(raft: Engine, peers: Arc<Peers>, members: Arc<Members>) {
-    let (mut contact, mut metrics) = (peers.own_contact(), raft.server_metrics());
+    let (mut contact, mut metrics) = (peers.own_contact(), ServerWatch::new(&raft));
     loop {
         // `peers` is the sender, so the channel stays open.
         let _ = peers.holders.state.subscribe().wait_for(|state| *state == holder::HolderState::Active).await;
         contact.borrow_and_update();
         let own = peers.own();
         let differs = {
-            let now = metrics.borrow_watched();
+            let now = metrics.current();
             let known = now.membership_config.membership().get_node(&own.id);
             known.is_some_and(|known| *known != own.contact())
         };

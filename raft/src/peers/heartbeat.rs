@@ -1,13 +1,13 @@
 //! A follower's response to a heartbeat, which must not wait for a slow disk.
 //!
-//! The engine responds only when all earlier entries are synced. A heartbeat does not ask about those: it asks whether the member
+//! The engine responds to nothing while it waits for the log to be truncated or purged. A heartbeat only asks whether the member
 //! still has the leader's vote, and an entry that it has already acknowledged. The log can confirm both. It has a newer vote before
 //! the engine sends or grants that vote, so a read that this response confirms began before this member helped to elect another leader.
 
 use std::time::Duration;
 
 use futures::StreamExt;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 
 use crate::entry::{RaftLogId, RaftVote, TypeConfig, from_raft_id, from_raft_vote};
 use crate::log::WeakLog;
@@ -19,19 +19,21 @@ pub(super) const PATH: &str = "/raft/append?heartbeat";
 /// The engine has this long to respond before the log is consulted, and again after each time.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns None if the engine has stopped.
+/// Returns None if the engine has stopped or the disk is dead.
 pub(super) async fn respond(
     raft: Engine,
     log: WeakLog,
     request: AppendEntriesRequest<TypeConfig>,
-) -> Option<StreamAppendResult<TypeConfig>> {
+) -> Option<AppendResult<TypeConfig>> {
     let AppendEntriesRequest { vote, prev_log_id, .. } = request;
     let is_heartbeat = request.entries.is_empty();
     // The engine receives the request in any case, because it carries the commit index.
     let mut responses = std::pin::pin!(raft.stream_append(futures::stream::iter([request])));
     loop {
         if let Ok(response) = tokio::time::timeout(CHECK_INTERVAL, responses.next()).await {
-            return response?.ok();
+            // The engine would confirm old entries, but a member that cannot write must not count towards a majority.
+            let is_dead = log.upgrade()?.wal().times().is_dead();
+            return response?.ok().filter(|result| result.is_err() || !is_dead);
         }
         if is_heartbeat && confirms(log.upgrade()?.wal(), &vote, prev_log_id) {
             return Some(Ok(prev_log_id));

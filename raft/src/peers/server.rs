@@ -253,12 +253,12 @@ impl Serving {
         let voter = Voter { raft: &self.raft, peers: &self.peers, contacts: &self.contacts };
         let answer = match path {
             "/raft/vote" => {
-                let request = wire::decode_vote_request(body).map_err(malformed)?;
+                let (request, is_transfer) = wire::decode_vote_request(body).map_err(malformed)?;
                 self.peers.holders.check_vote(&request, false).map_err(unavailable)?;
-                wire::encode_vote_response(&voter.vote(request).await.map_err(unavailable)?)
+                wire::encode_vote_response(&voter.vote(request, is_transfer).await.map_err(unavailable)?)
             }
             "/raft/pre-vote" => {
-                let request = wire::decode_vote_request(body).map_err(malformed)?;
+                let (request, _) = wire::decode_vote_request(body).map_err(malformed)?;
                 self.peers.holders.check_vote(&request, true).map_err(unavailable)?;
                 wire::encode_vote_response(&voter.pre_vote(&request))
             }

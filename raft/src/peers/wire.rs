@@ -19,7 +19,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::Stream;
 use http_body_util::BodyExt;
 use hyper::body::Body;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 
 use crate::entry::{
@@ -117,28 +117,30 @@ const MATCHING: u8 = 0;
 const CONFLICT: u8 = 1;
 const HIGHER_VOTE: u8 = 2;
 
-pub(crate) fn answer_frame(result: &StreamAppendResult<TypeConfig>) -> Bytes {
+pub(crate) fn answer_frame(result: &AppendResult<TypeConfig>) -> Bytes {
     framed(|out| match result {
         Ok(matching) => {
             out.put_u8(MATCHING);
             put_position(out, *matching);
         }
-        Err(StreamAppendError::Conflict(at)) => {
+        Err(AppendError::Conflict { log_id, .. }) => {
             out.put_u8(CONFLICT);
-            put_position(out, Some(*at));
+            put_position(out, Some(*log_id));
         }
-        Err(StreamAppendError::HigherVote(vote)) => {
+        Err(AppendError::HigherVote(vote)) => {
             out.put_u8(HIGHER_VOTE);
             put_vote(out, vote);
         }
     })
 }
 
-pub(crate) fn append_answer(mut frame: Bytes) -> io::Result<StreamAppendResult<TypeConfig>> {
+pub(crate) fn append_answer(mut frame: Bytes) -> io::Result<AppendResult<TypeConfig>> {
     Ok(match u8_of(&mut frame)? {
         MATCHING => Ok(take_position(&mut frame)?),
-        CONFLICT => Err(StreamAppendError::Conflict(take_position(&mut frame)?.ok_or_else(cut_short)?)),
-        HIGHER_VOTE => Err(StreamAppendError::HigherVote(take_vote(&mut frame)?)),
+        CONFLICT => {
+            Err(AppendError::Conflict { log_id: take_position(&mut frame)?.ok_or_else(cut_short)?, hint: None })
+        }
+        HIGHER_VOTE => Err(AppendError::HigherVote(take_vote(&mut frame)?)),
         other => return Err(io::Error::other(format!("a response of unknown kind {other}"))),
     })
 }
@@ -147,14 +149,14 @@ pub(crate) fn encode_vote_request(request: &VoteRequest<TypeConfig>) -> Bytes {
     let mut out = BytesMut::new();
     put_vote(&mut out, &request.vote);
     put_position(&mut out, request.last_log_id);
-    out.put_u8(request.leadership_transfer.into());
+    out.put_u8(request.leadership_transfer_from.is_some().into());
     out.freeze()
 }
 
-pub(crate) fn decode_vote_request(mut bytes: Bytes) -> io::Result<VoteRequest<TypeConfig>> {
-    let mut request = VoteRequest::new(take_vote(&mut bytes)?, take_position(&mut bytes)?);
-    request.leadership_transfer = u8_of(&mut bytes)? != 0;
-    Ok(request)
+/// Returns the request, and whether it follows a transfer of leadership.
+pub(crate) fn decode_vote_request(mut bytes: Bytes) -> io::Result<(VoteRequest<TypeConfig>, bool)> {
+    let request = VoteRequest::new(take_vote(&mut bytes)?, take_position(&mut bytes)?);
+    Ok((request, u8_of(&mut bytes)? != 0))
 }
 
 pub(crate) fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> Bytes {
@@ -296,15 +298,17 @@ mod tests {
         let results = [
             Ok(None),
             Ok(Some(id(1, 2))),
-            Err(StreamAppendError::Conflict(id(3, 4))),
-            Err(StreamAppendError::HigherVote(vote)),
+            Err(AppendError::Conflict { log_id: id(3, 4), hint: None }),
+            Err(AppendError::HigherVote(vote)),
         ];
         for result in results {
             assert_eq!(append_answer(answer_frame(&result).slice(4..)).unwrap(), result);
         }
-        let mut request = VoteRequest::new(vote, Some(id(2, 3)));
-        request.leadership_transfer = true;
-        assert_eq!(decode_vote_request(encode_vote_request(&request)).unwrap(), request);
+        let request = VoteRequest::new(vote, Some(id(2, 3)));
+        for from in [None, Some(vote)] {
+            let sent = encode_vote_request(&VoteRequest { leadership_transfer_from: from, ..request.clone() });
+            assert_eq!(decode_vote_request(sent).unwrap(), (request.clone(), from.is_some()));
+        }
         let response = VoteResponse::new(vote, None, true);
         assert_eq!(decode_vote_response(encode_vote_response(&response)).unwrap(), response);
         let transfer = TransferLeaderRequest::new(vote, 8, Some(id(1, 1)));

@@ -44,8 +44,9 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, TempDir> for Builder {
         let snapshots = Arc::new(Snapshots::new(snapshot_dir, 1 << 20, current, growth.clone()));
         let pending = Arc::new(Pending::new(0, None));
         let apply = Arc::new(ApplyThread::start(writer, pending.clone(), || ()).unwrap());
-        let machine = StateMachine::new(apply, snapshots, pending, identity, Default::default());
-        Ok((dir, Log::new(wal, growth, None), machine))
+        let log = Log::new(wal, growth, None);
+        let machine = StateMachine::new(apply, snapshots, pending, identity, log.clone(), Default::default());
+        Ok((dir, log, machine))
     }
 }
 
