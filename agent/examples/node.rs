@@ -34,7 +34,7 @@ async fn node() -> anyhow::Result<()> {
     let [server, ca, certificate, key, data_dir, node_name, shim, hello] = arguments.as_slice() else {
         bail!("usage: node SERVER CA CERTIFICATE KEY DATA_DIR NODE_NAME SHIM HELLO");
     };
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = coracle_http::tls::provider().install_default();
     let identity = NodeIdentity::default();
     let key = PrivateKeyDer::from_pem_file(key).with_context(|| format!("read {key}"))?;
     identity.set(certificates(certificate)?, &key)?;

@@ -51,7 +51,7 @@ pub struct ClientCertificates {
 impl ClientCertificates {
     pub fn new(keys: &ClusterKeys) -> Result<ClientCertificates, rustls::Error> {
         let verifier = |depth: usize| {
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let provider = Arc::new(coracle_http::tls::provider());
             let mut roots = RootCertStore::empty();
             for root in keys.client_roots().into_iter().flat_map(|authority| authority.chain().iter().take(depth)) {
                 roots.add(root.clone())?;
@@ -151,7 +151,7 @@ impl LiveCertificates {
     }
 
     pub fn tls_verifier(&self) -> Arc<dyn ClientCertVerifier> {
-        Arc::new(OptionalClientCertificate { provider: Arc::new(rustls::crypto::ring::default_provider()) })
+        Arc::new(OptionalClientCertificate { provider: Arc::new(coracle_http::tls::provider()) })
     }
 }
 

@@ -123,7 +123,10 @@ impl Client {
         let signing = CertificateDer::from_pem_slice(&ca).map_err(|_| damaged())?;
         let chain = CertificateDer::pem_slice_iter(&chain).collect::<Result<Vec<_>, _>>().map_err(|_| damaged())?;
         let key = PrivateKeyDer::from_pem_slice(&key).map_err(|_| damaged())?;
-        let tls = ClientConfig::builder().with_root_certificates(roots).with_client_auth_cert(chain, key)?;
+        let tls = ClientConfig::builder_with_provider(Arc::new(coracle_http::tls::provider()))
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots)
+            .with_client_auth_cert(chain, key)?;
         let ca = jwt::pem("CERTIFICATE", &signing);
         Ok(Client {
             address,

@@ -152,7 +152,7 @@ pub fn main() -> ExitCode {
     coracle_runtime::helper_main_if_requested();
     coracle_agent::cri::cni::main_if_requested();
     coracle_network::dns::stand_in::main_if_requested();
-    if rustls::crypto::ring::default_provider().install_default().is_err() {
+    if coracle_http::tls::provider().install_default().is_err() {
         eprintln!("coracle: a TLS provider is already installed");
         return ExitCode::FAILURE;
     }

@@ -76,7 +76,7 @@ impl Certificate {
     }
 
     fn new(own: &OwnCertificate) -> Result<Certificate, CertificateError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(coracle_http::tls::provider());
         let resolver = Arc::new(SingleCertAndKey::from(own.certified(&provider)?));
         let builder = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let config = builder.map_err(ConfigError::Tls)?.with_no_client_auth().with_cert_resolver(resolver);

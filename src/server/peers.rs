@@ -178,7 +178,7 @@ impl Peers {
             roots.add(authority.certificate().clone()).map_err(PkiError::Tls)?;
         }
         let chain = [vec![leaf.certificate.clone()], keys.client_intermediates()].concat();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(coracle_http::tls::provider());
         let mut raft = ClientConfig::builder_with_details(provider, Arc::new(tls::CredentialTime))
             .with_safe_default_protocol_versions()
             .map_err(PkiError::Tls)?

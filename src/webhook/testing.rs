@@ -39,7 +39,7 @@ impl HttpsPods {
     ) -> Arc<HttpsPods> {
         let own = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
         let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der()).into();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(coracle_http::tls::provider());
         let tls = rustls::ServerConfig::builder_with_provider(provider.clone());
         let tls = tls.with_safe_default_protocol_versions().unwrap();
         let tls = match authority {

@@ -35,7 +35,7 @@ impl Hook {
     async fn start(answer: String, endless: bool) -> Hook {
         let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned(), "hook.invalid".to_owned()]).unwrap();
         let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der()).into();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(coracle_http::tls::provider());
         let tls = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         let tls = tls.with_no_client_auth().with_single_cert(vec![own.cert.der().clone()], key).unwrap();
         let acceptor = TlsAcceptor::from(Arc::new(tls));

@@ -44,7 +44,7 @@ pub fn serve(
     let ip = host.address.trim_end_matches('1').to_owned() + "2";
     let own = rcgen::generate_simple_self_signed([name.unwrap_or(&ip).to_owned()]).unwrap();
     let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der()).into();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(coracle_http::tls::provider());
     let tls = ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions().unwrap();
     let tls = match clients {
         None => tls.with_no_client_auth(),

@@ -251,7 +251,7 @@ impl Tls {
         for root in roots {
             store.add(root.clone())?;
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(coracle_http::tls::provider());
         let mut api = ClientConfig::builder_with_details(provider, Arc::new(tls::CredentialTime))
             .with_safe_default_protocol_versions()?
             .with_root_certificates(store)
@@ -337,7 +337,7 @@ mod tests {
         let issued = rcgen::generate_simple_self_signed(names).unwrap();
         let certificate = issued.cert.der().clone();
         let key = rustls::pki_types::PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(coracle_http::tls::provider());
         let builder = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let mut config =
             builder.unwrap().with_no_client_auth().with_single_cert(vec![certificate.clone()], key).unwrap();

@@ -73,7 +73,7 @@ impl Scene {
     async fn tls(&self, leaf: Option<&Leaf>, alpn: &[u8]) -> tokio_rustls::client::TlsStream<TcpStream> {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(self.keys.server_ca.certificate().clone()).unwrap();
-        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(coracle_http::tls::provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots);

@@ -102,12 +102,8 @@ async fn handshake(
     hash: Option<CaHash>,
     chain: Vec<CertificateDer<'static>>,
 ) -> Result<PinnedConnection, ConnectError> {
-    let verifier = Arc::new(ByHash {
-        hash,
-        chain,
-        provider: Arc::new(rustls::crypto::ring::default_provider()),
-        root: OnceLock::new(),
-    });
+    let verifier =
+        Arc::new(ByHash { hash, chain, provider: Arc::new(coracle_http::tls::provider()), root: OnceLock::new() });
     let mut config = ClientConfig::builder_with_details(verifier.provider.clone(), Arc::new(tls::CredentialTime))
         .with_safe_default_protocol_versions()
         .map_err(ConnectError::Tls)?

@@ -35,7 +35,7 @@ pub fn client_verifier(roots: Option<Vec<CertificateDer<'static>>>, is_required:
     if hints.iter().map(|name| name.as_ref().len() + 2).sum::<usize>() > MAX_HINTS {
         hints.clear();
     }
-    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+    let algorithms = super::provider().signature_verification_algorithms;
     let mut verifier = Verifier::new(roots.map_or(Trust::Anybody, Trust::Only), algorithms);
     verifier.is_for_clients = true;
     Arc::new(Clients { verifier, hints, is_required })

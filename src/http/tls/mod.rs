@@ -39,6 +39,16 @@ use self::verify::Verifier;
 /// What ring cannot verify although Go can.
 const UNSUPPORTED: &str = "P-521 keys, RSA keys below 2048 bits and signatures by ECDSA with SHA-512 are not supported";
 
+/// The algorithms of all TLS connections.
+#[must_use]
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but aws-lc would be a second cryptographic library"
+)]
+pub fn provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// The roots that a server's certificate must lead to.
 #[derive(Debug, Clone)]
 pub enum Trust {
@@ -131,7 +141,7 @@ pub fn config_for_names(
     own: Option<&OwnCertificate>,
     names: &[String],
 ) -> Result<Arc<ClientConfig>, ConfigError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(provider());
     let mut verifier = Verifier::new(trust, provider.signature_verification_algorithms);
     verifier.names = names.to_vec();
     let verifier = Arc::new(verifier);

@@ -34,7 +34,7 @@ impl Identity {
 
     /// A server that presents `certificate` and signs with this key.
     pub fn acceptor(&self, certificate: CertificateDer<'static>) -> TlsAcceptor {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(super::provider());
         let key = PrivatePkcs8KeyDer::from(self.issuer.key().serialize_der()).into();
         let key = CertifiedKey::new(vec![certificate], provider.key_provider.load_private_key(key).unwrap());
         let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();

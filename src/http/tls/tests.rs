@@ -13,7 +13,7 @@ use super::testing::Identity;
 use super::*;
 
 fn verifier(trust: Trust) -> Verifier {
-    Verifier::new(trust, rustls::crypto::ring::default_provider().signature_verification_algorithms)
+    Verifier::new(trust, super::provider().signature_verification_algorithms)
 }
 
 /// `accepted`, or the reason why not.

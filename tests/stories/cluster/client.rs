@@ -39,7 +39,7 @@ pub fn credential(kubeconfig: &Path) -> Credential {
         roots.add(root).unwrap();
     }
     let key = PrivateKeyDer::from_pem_slice(&decode("/users/0/user/client-key-data")).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(coracle_http::tls::provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let builder = builder.with_root_certificates(roots);
     Arc::new(builder.with_client_auth_cert(certificates(decode("/users/0/user/client-certificate-data")), key).unwrap())

@@ -228,7 +228,7 @@ fn in_1970_the_certificate_of_a_registry_can_be_expired_but_not_too_new() {
         let mut params = rcgen::CertificateParams::new([ip.to_string()]).unwrap();
         [params.not_before, params.not_after] = [1, 12].map(|month| rcgen::date_time_ymd(year, month, 1));
         let chain = vec![params.self_signed(&key).unwrap().der().clone()];
-        let tls = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let tls = rustls::ServerConfig::builder_with_provider(Arc::new(coracle_http::tls::provider()));
         let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let tls = Arc::new(tls.with_single_cert(chain, key.serialize_der().try_into().unwrap()).unwrap());
         let bind = move || async move { std::net::TcpListener::bind((ip, 0)).unwrap() };

@@ -33,9 +33,7 @@ pub fn main_if_requested(release_memory: fn()) {
         let launch: Launch = serde_json::from_slice(argument.as_encoded_bytes())
             .map_err(|_| "this program is started by a Coracle node")?;
         let inherited = confinement::enter(&launch)?;
-        rustls::crypto::ring::default_provider()
-            .install_default()
-            .map_err(|_| "a TLS provider is already installed")?;
+        coracle_http::tls::provider().install_default().map_err(|_| "a TLS provider is already installed")?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let serve = Box::pin(serve::run(launch, inherited, release_memory));
         runtime.and_then(|runtime| runtime.block_on(serve)).map_err(|error| error.to_string())

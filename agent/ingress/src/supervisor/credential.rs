@@ -38,7 +38,7 @@ impl Credential {
     fn load(&self) -> Option<&(String, String)> {
         let parse = |pem: String| {
             let own = OwnCertificate::from_pem(pem.as_bytes(), pem.as_bytes()).ok()?;
-            own.certified(&rustls::crypto::ring::default_provider()).ok()?;
+            own.certified(&coracle_http::tls::provider()).ok()?;
             Some((pem, BASE64_STANDARD.encode(own.chain.first()?)))
         };
         let read = || std::fs::read_to_string(&self.file).ok().filter(|pem| pem.starts_with(&self.title));

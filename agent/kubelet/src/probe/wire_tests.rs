@@ -67,7 +67,7 @@ async fn respond(mut stream: impl AsyncRead + AsyncWrite + Unpin, requests: &Mut
 fn acceptor(protocol: &str) -> tokio_rustls::TlsAcceptor {
     let made = rcgen::generate_simple_self_signed(["another.test".to_owned()]).unwrap();
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(coracle_http::tls::provider());
     let builder = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let mut config = builder.with_no_client_auth().with_single_cert(vec![made.cert.der().clone()], key.into()).unwrap();
     config.alpn_protocols = vec![protocol.into()];

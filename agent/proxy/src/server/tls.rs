@@ -65,7 +65,7 @@ impl Identity {
     fn key(&self) -> Option<&Arc<CertifiedKey>> {
         let load = || {
             let own = OwnCertificate::from_pem(&self.pem.chain, &self.pem.key);
-            let key = own.and_then(|own| own.certified(&ring::default_provider()));
+            let key = own.and_then(|own| own.certified(&coracle_http::tls::provider()));
             let secret = &self.pem.secret;
             key.inspect_err(|error| tracing::warn!(%secret, %error, "failed to load a certificate")).ok().map(Arc::new)
         };
@@ -182,7 +182,7 @@ pub(crate) struct TlsServer(OnceLock<Result<ServerConfig, rustls::Error>>);
 impl TlsServer {
     fn config(&self) -> io::Result<ServerConfig> {
         let build = || {
-            let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+            let builder = ServerConfig::builder_with_provider(Arc::new(coracle_http::tls::provider()));
             let builder = builder.with_safe_default_protocol_versions()?.with_no_client_auth();
             let mut config = builder.with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new()));
             config.ticketer = ring::Ticketer::new()?;
@@ -216,7 +216,7 @@ impl TlsServer {
 }
 
 fn restrict(usual: ServerConfig, policy: &Policy) -> Result<ServerConfig, rustls::Error> {
-    let mut provider = ring::default_provider();
+    let mut provider = coracle_http::tls::provider();
     provider.cipher_suites.retain(|suite| policy.suites.contains(&suite.suite()));
     provider.kx_groups.retain(|group| policy.groups.contains(&group.name()));
     let versions: Vec<_> = provider.cipher_suites.iter().map(|suite| suite.version()).collect();

@@ -417,7 +417,7 @@ pub fn certificate(names: &[&str]) -> Arc<Certificate> {
 
 pub fn acceptor(certificate: &Certificate) -> TlsAcceptor {
     let own = coracle_http::tls::OwnCertificate::from_pem(&certificate.chain, &certificate.key).unwrap();
-    let builder = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = rustls::ServerConfig::builder_with_provider(Arc::new(coracle_http::tls::provider()));
     let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     Arc::new(builder.with_single_cert(own.chain, own.key).unwrap()).into()
 }
