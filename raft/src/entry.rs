@@ -18,7 +18,6 @@ use coracle_store::codec::DecodeError;
 use openraft::EntryPayload;
 use openraft::impls::leader_id_std::{self, LeaderId};
 use openraft::vote::leader_id_std::CommittedLeaderId;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::membership::{Contact, decode_membership, encode_membership};
 use crate::wal::{LogId, NewEntry};
@@ -103,20 +102,6 @@ impl fmt::Display for Proposal {
 impl PartialEq for Proposal {
     fn eq(&self, other: &Self) -> bool {
         self.ticket == other.ticket && self.commands == other.commands
-    }
-}
-
-// openraft asks for these; nothing of ours is stored or sent by them.
-impl Serialize for Proposal {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.commands.concat().serialize(serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for Proposal {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let bytes = Vec::<u8>::deserialize(deserializer)?;
-        Proposal::decode(None, bytes.into()).map_err(serde::de::Error::custom)
     }
 }
 
@@ -220,8 +205,6 @@ mod tests {
             let EntryPayload::Normal(proposal) = read.payload else { panic!("{read:?}") };
             assert_eq!(proposal.ticket, ticket);
             assert_eq!(proposal.decoded().map(Result::unwrap).collect::<Vec<_>>(), commands);
-            let json = serde_json::to_string(&proposal).unwrap();
-            assert_eq!(serde_json::from_str::<Proposal>(&json).unwrap().size(), proposal.size());
         }
     }
 
