@@ -45,5 +45,5 @@ pub fn unique_name(driver: &str, handle: &str) -> String {
 /// The VolumeAttachment of the volume with this [`unique_name`] on a node.
 pub fn attachment_name(volume: &str, node: &str) -> String {
     let (driver, handle) = volume.trim_start_matches(CSI_PREFIX).split_once('^').unwrap_or_default();
-    format!("csi-{:x}", Sha256::digest(format!("{handle}{driver}{node}")))
+    format!("csi-{}", hex::encode(Sha256::digest(format!("{handle}{driver}{node}"))))
 }

@@ -56,7 +56,7 @@ mod tests {
         fs::create_dir(dir.path().join("agent")).unwrap();
         let files = ["agent/node.secret", "agent/client.pem"].map(|name| dir.path().join(name));
         fs::write(&files[1], "-----END PRIVATE KEY-----\n").unwrap();
-        for digit in [b'1', b'2'] {
+        for digit in *b"12" {
             fs::write(&files[0], [digit; 64]).unwrap();
             repair(dir.path());
         }

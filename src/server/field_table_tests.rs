@@ -25,7 +25,7 @@ fn fields(is_closed: impl Fn(&str) -> bool) -> OrdSet<String> {
                 for field in schema.fields(id) {
                     let name = format!("{}.{}", names[&id], schema.field_name(field));
                     if !is_closed(&name) {
-                        open.extend(Some(field.node).filter(|_| !found.contains(&name)));
+                        open.extend((!found.contains(&name)).then_some(field.node));
                     }
                     found.insert(name);
                 }

@@ -157,7 +157,7 @@ pub(crate) fn leave_if_long(now: Duration, expected: Duration) {
         return;
     }
     let add = |count| (count < DETACHED_MAX).then_some(count + 1);
-    if !IS_DETACHED.get() && DETACHED.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
+    if !IS_DETACHED.get() && DETACHED.try_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
         return;
     }
     IS_DETACHED.set(true);

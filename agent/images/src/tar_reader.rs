@@ -229,7 +229,7 @@ impl<R: Read> Reader<R> {
         if let Some(size) = get("GNU.sparse.size").or_else(|| get("GNU.sparse.realsize")) {
             entry.size = unsigned(decimal(size)?)?;
         }
-        let extents: Vec<(u64, u64)> = numbers.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
+        let extents: Vec<(u64, u64)> = numbers.as_chunks().0.iter().map(|&[offset, length]| (offset, length)).collect();
         // Each number is below 2^63, and extents in order do not overlap: no sum overflows.
         let end = extents.iter().try_fold(0, |end, &(offset, length)| (offset >= end).then_some(offset + length));
         let fits = end.is_some_and(|end| end <= entry.size)

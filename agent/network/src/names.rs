@@ -84,7 +84,7 @@ pub fn api_table(instance_id: &str) -> String {
 
 /// Names a set or chain by what defines it. 96 bits, so that nobody finds a definition with the name of somebody else's.
 pub fn content_hash(definition: &str) -> String {
-    format!("{:.24x}", Sha256::digest(definition))
+    hex::encode(&Sha256::digest(definition)[..12])
 }
 
 /// Alias of an instance's links: `coracle-<id> <pod uid>`. Names are too short to identify the owner.

@@ -158,6 +158,7 @@ impl Channel {
     ///
     /// # Errors
     /// The request comes back when nothing of it was sent.
+    #[expect(clippy::result_large_err, reason = "a response is nearly as large as the request that comes back")]
     pub async fn send(
         &self,
         mut request: Request<Body>,

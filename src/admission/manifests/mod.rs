@@ -153,6 +153,6 @@ impl Files {
                 contents.push((path, bytes));
             }
         }
-        Ok(Files { contents, hash: format!("sha256:{:x}", digest.finalize()) })
+        Ok(Files { contents, hash: format!("sha256:{}", hex::encode(digest.finalize())) })
     }
 }

@@ -58,7 +58,7 @@ impl Marks {
     /// None when more threads execute marked work than there are slots.
     pub(super) fn take_slot(&self) -> Option<usize> {
         let take = |taken: u64| Some(taken | 1_u64.checked_shl(taken.trailing_ones())?);
-        let before = self.taken.fetch_update(Ordering::Acquire, Ordering::Relaxed, take).ok()?;
+        let before = self.taken.try_update(Ordering::Acquire, Ordering::Relaxed, take).ok()?;
         Some(before.trailing_ones() as usize)
     }
 

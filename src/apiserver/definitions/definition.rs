@@ -29,10 +29,7 @@ impl Definition {
     /// A definition from its JSON in Go form, and that JSON.
     pub fn new(stored: Bytes, revision: u64) -> (Definition, Value) {
         let value: Value = coracle_apimachinery::json::from_slice(&stored).unwrap_or_default();
-        let mut shape = Sha256::new();
-        // Writing to a digest does not fail.
-        let _ = serde_json::to_writer(&mut shape, &value["spec"]);
-        let shape = shape.finalize().into();
+        let shape = Sha256::digest(value["spec"].to_string()).into();
         let (schema, rules, converter) = (OnceLock::new(), OnceLock::new(), OnceLock::new());
         (Definition { stored, shape, revision, schema, rules, converter }, value)
     }

@@ -31,7 +31,7 @@ const NOT_COMPARED: [&str; 5] = [
 type Step = (&'static str, &'static str, Value);
 
 fn digest(text: &str) -> String {
-    format!("{:x}", Sha256::digest(text))[..8].to_owned()
+    hex::encode(&Sha256::digest(text)[..4])
 }
 
 /// The objects of built-in kinds by their digests.

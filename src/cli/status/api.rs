@@ -65,7 +65,7 @@ pub fn run(args: &StatusArgs, choice: &Choice) -> anyhow::Result<ExitCode> {
             Some(Subject::Url(url)) => api.url(&url).await,
             Some(Subject::Object { kind, name }) => {
                 let namespace = api.namespace.as_deref().unwrap_or(api.own_namespace());
-                let within = Some(namespace).filter(|_| !matches!(kind.info().scope, Scope::Cluster));
+                let within = (!matches!(kind.info().scope, Scope::Cluster)).then_some(namespace);
                 let target = Target::Object { kind, namespace: within.unwrap_or_default().to_owned(), name };
                 api.show(api.gather(within, Some(&target)).await?.trace(&target)?, None, within)
             }

@@ -106,7 +106,7 @@ impl Sandbox {
 
     /// The link in which the plug-in `bandwidth` queues what the pod sends.
     pub fn queue_link(&self) -> String {
-        format!("bwp{:.12x}", Sha512::digest(format!("{}{}", self.network_name, self.container_id)))
+        format!("bwp{:.12}", hex::encode(Sha512::digest(format!("{}{}", self.network_name, self.container_id))))
     }
 }
 

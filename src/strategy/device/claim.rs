@@ -143,7 +143,7 @@ pub(super) fn references(requests: &[Value], owner: &Field, errors: &mut Errors)
 }
 
 pub(super) fn reference(requests: &[Value], reference: &Field, errors: &mut ErrorList) {
-    let mut candidates = Some(requests).filter(|_| reference.text().matches('/').count() < 2);
+    let mut candidates = (reference.text().matches('/').count() < 2).then_some(requests);
     if candidates.is_some() {
         for name in reference.text().split('/') {
             reference.with(&name.into()).check(errors, names::dns1123_label);

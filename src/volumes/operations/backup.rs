@@ -345,7 +345,7 @@ impl<'a> Attempt<'a> {
                 return Err(unexpected());
             }
             if let Some(mut stored) = self.upload_copy(&workspace, &surveys, source).await? {
-                stored.pause_milliseconds = Some(paused).filter(|_| is_used);
+                stored.pause_milliseconds = is_used.then_some(paused);
                 return Ok(stored);
             }
             let namespace = self.namespace();

@@ -131,7 +131,7 @@ impl Cluster {
         let (mut left, mut failure) = (Vec::new(), None);
         for copy in &before {
             let node = if site.is_shared { &own_node } else { &copy.node };
-            let own = Some(own.as_str()).filter(|_| *node == own_node);
+            let own = (*node == own_node).then_some(own.as_str());
             match self.has_node(node) {
                 // It is out of reach, and left to its machine.
                 false if scope.releases(copy) || is_deleted => {}

@@ -259,7 +259,7 @@ impl Run {
                 }));
             }
             let own = format!("{}/{}", volume.site.base, volume.site.folder);
-            let own = Some(own.as_str()).filter(|_| copy.node == volume.site.node);
+            let own = (copy.node == volume.site.node).then_some(own.as_str());
             if let Some(copy) = cluster.advance(volume.name(), copy, &copy.node, own, None).await?
                 && cluster.inspect(&copy.node, copy.place(&copy.aside)).await?.exists
             {

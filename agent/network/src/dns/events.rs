@@ -12,7 +12,7 @@ pub(super) fn warning((api_version, kind): (&str, &str), object: &RawObject, rea
     let now = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
     json!({
         "apiVersion": "v1", "kind": "Event",
-        "metadata": {"namespace": namespace, "name": format!("{name:.200}.{:.16x}", Sha256::digest(format!("{uid} {message}")))},
+        "metadata": {"namespace": namespace, "name": format!("{name:.200}.{:.16}", hex::encode(Sha256::digest(format!("{uid} {message}"))))},
         "involvedObject": {"apiVersion": api_version, "kind": kind, "namespace": namespace, "name": name, "uid": uid},
         "type": "Warning", "reason": reason, "message": message,
         "source": {"component": "cluster-dns"}, "count": 1, "firstTimestamp": now, "lastTimestamp": now,

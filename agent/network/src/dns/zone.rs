@@ -100,7 +100,7 @@ fn add(response: &mut Message, owner: &Name, data: &[Data], ttl: u32) {
             Data::Address(ip) => Some(address(*ip)),
             Data::Pointer(target) => name(target).map(|target| RData::PTR(PTR(target))),
             Data::NameServer { target, .. } => name(target).map(|target| RData::NS(NS(target))),
-            Data::Text(text) => Some(RData::TXT(TXT::new(vec![text.clone()]))),
+            Data::Text(text) => TXT::try_from(text.clone()).ok().map(RData::TXT),
             Data::Server { port, weight, target, .. } => {
                 name(target).map(|target| RData::SRV(SRV::new(0, *weight, *port, target)))
             }

@@ -215,7 +215,7 @@ async fn mirrors_and_error_pages_leave_no_login_behind() {
     let other = || backend("other");
     let mirror = Filter::Mirror { body_max: usize::MAX, backend: Box::new(other()), numerator: 1, denominator: 1 };
     let pages = ErrorPages {
-        statuses: vec![200..=200],
+        statuses: std::iter::once(200..=200).collect(),
         rewrites: Vec::new(),
         backend: other(),
         timeouts: Timeouts::default(),

@@ -90,7 +90,7 @@ impl CsiVolume {
             source.node_publish_secret_ref.map(|secret| SecretReference { name: Some(secret.name), namespace });
         let source = CSIPersistentVolumeSource {
             driver: source.driver,
-            volume_handle: format!("csi-{:x}", Sha256::digest(format!("{}{name}", containers::uid(pod)))),
+            volume_handle: format!("csi-{}", hex::encode(Sha256::digest(format!("{}{name}", containers::uid(pod))))),
             fs_type: source.fs_type,
             read_only: source.read_only,
             volume_attributes: source.volume_attributes,
@@ -112,11 +112,11 @@ impl CsiVolume {
             let why = format!("volume mode {mode:?} not supported by driver {} (only supports {modes:?})", driver.name);
             return Err(VolumeError::Invalid(why));
         }
-        let (uid, hash) = (containers::uid(pod), Sha256::digest(&self.source.volume_handle));
+        let (uid, hash) = (containers::uid(pod), hex::encode(Sha256::digest(&self.source.volume_handle)));
         let (kind, point) = if self.block { ("volumeDevices", "device") } else { ("volumes", "mount") };
         Ok(Self {
             target: host.csi.root.join(format!("pods/{uid}/{kind}/kubernetes.io~csi/{name}/{point}")),
-            staging: host.csi.root.join(format!("plugins/kubernetes.io/csi/{}/{hash:x}/globalmount", driver.name)),
+            staging: host.csi.root.join(format!("plugins/kubernetes.io/csi/{}/{hash}/globalmount", driver.name)),
             settings,
             group: ownership::fs_group(pod),
             driver_applies_group: driver.has(Capability::MountGroup),

@@ -82,7 +82,7 @@ fn open_listener(builder: &mut Builder<'_>, gateway: &Gateway<'_>, listener: &sp
     want_certificates(builder, gateway, listener);
     if let Ok(certificates) = certificates {
         certificates.into_iter().for_each(|certificate| builder.add_certificate(&site, certificate));
-        opened.site = Some(site).filter(|_| !listener.kinds.is_empty());
+        opened.site = (!listener.kinds.is_empty()).then_some(site);
     }
     opened
 }

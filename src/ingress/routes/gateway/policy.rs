@@ -129,7 +129,7 @@ fn parse(objects: &Objects, name: &Name, object: &Value) -> Parsed {
     let (mut roots, mut unresolved) = (Vec::new(), None);
     for reference in &validation.ca_certificate_refs {
         match read_ca(objects, name, reference) {
-            Ok(pem) => roots.extend(pem.into_iter().chain([b'\n'])),
+            Ok(pem) => roots.extend(pem.into_iter().chain(*b"\n")),
             Err(fault) => unresolved = unresolved.or(Some(fault.at("spec.validation.caCertificateRefs"))),
         }
     }

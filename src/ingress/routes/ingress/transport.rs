@@ -159,7 +159,7 @@ pub(super) fn read(
     for (kind, root) in spec.roots(&name.namespace) {
         let pem = access::roots_in(objects, kind, &root)?;
         builder.reserve_bytes(pem.len())?;
-        trust.roots.get_or_insert_default().extend(pem.into_iter().chain([b'\n']));
+        trust.roots.get_or_insert_default().extend(pem.into_iter().chain(*b"\n"));
     }
     let own = spec.certificates.first().map(|secret| builder.certificate(&Name::new(&name.namespace, secret)));
     trust.client_certificate = own.transpose()?;
