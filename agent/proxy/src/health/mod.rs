@@ -355,7 +355,7 @@ fn cause(failure: &Failure) -> Cause {
         Failure::NoEndpoint | Failure::Unresolved(_) => Cause::NoAddress,
         Failure::Connect(..) | Failure::Unreachable(_) => Cause::Connection,
         Failure::Tls(..) => Cause::Handshake,
-        Failure::Exchange(_) => Cause::Protocol,
+        Failure::Exchange(_) | Failure::IdentityCoding => Cause::Protocol,
         Failure::Timeout => Cause::Timeout,
         _ => Cause::Unknown,
     }

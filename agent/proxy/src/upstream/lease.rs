@@ -3,11 +3,11 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
+use http::header::{CONNECTION, TRANSFER_ENCODING};
 use http::{Request, Response, StatusCode, Version};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
@@ -15,6 +15,7 @@ use hyper::body::Incoming;
 use super::link::Link;
 use super::pool::Key;
 use super::{Failure, Payload, Pool};
+use crate::headers;
 use crate::upload::{RequestBody, Upload};
 
 /// How long a backend that has ended its response may take nothing of the upload, unless the route allows less.
@@ -27,8 +28,6 @@ pub(crate) struct Lease {
     key: Key,
     link: Option<Link>,
     body: Option<Incoming>,
-    /// The rest of a declared length that hyper ignores.
-    remaining: Option<u64>,
     /// The upload, if the response began before its end.
     upload: Option<Arc<Upload>>,
     /// It applies after the response. Without it, the upload ends there.
@@ -37,7 +36,7 @@ pub(crate) struct Lease {
 
 impl Lease {
     pub(super) fn new(pool: Option<Arc<Pool>>, key: Key, link: Link) -> Self {
-        Self { pool, key, link: Some(link), body: None, remaining: None, upload: None, send_timeout: None }
+        Self { pool, key, link: Some(link), body: None, upload: None, send_timeout: None }
     }
 
     /// An HTTP/2 backend always reads its socket.
@@ -62,15 +61,12 @@ impl Lease {
         if let Some(Link::Http1(link)) = &mut self.link {
             link.is_downgraded = response.version() == Version::HTTP_10;
         }
-        if let Some(coding) = response.headers().get(TRANSFER_ENCODING)
-            && let Some(length) = response.headers().get(CONTENT_LENGTH)
-        {
-            // The backend may have meant the other length (RFC 9112, 6.3).
-            self.pool = None;
-            // RFC 2616 had this name for the absence of a coding. hyper would wait for the end of the connection.
-            if coding.as_bytes().eq_ignore_ascii_case(b"identity") && !response.body().is_end_stream() {
-                self.remaining = length.to_str().ok().and_then(|text| text.parse().ok());
-            }
+        // hyper hides the length of such a response, and would wait for the end of a connection that stays open.
+        let names =
+            |name, word: &[u8]| headers::list(response.headers(), &name).any(|it| it.eq_ignore_ascii_case(word));
+        let is_lasting = response.version() == Version::HTTP_11 && !response.body().is_end_stream();
+        if is_lasting && names(TRANSFER_ENCODING, b"identity") && !names(CONNECTION, b"close") {
+            return Err((Failure::IdentityCoding, false));
         }
         Ok(response.map(|body| self.body = Some(body)))
     }
@@ -156,21 +152,12 @@ impl Body for Lease {
     type Error = Failure;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Failure>>> {
-        let this = self.get_mut();
-        let Some(body) = &mut this.body else { return Poll::Ready(None) };
-        let Some(remaining) = &mut this.remaining else { return Pin::new(body).poll_frame(cx).map_err(Failure::from) };
-        if *remaining == 0 {
-            return Poll::Ready(None);
-        }
-        let frame = ready!(Pin::new(body).poll_frame(cx)).ok_or(Failure::Truncated)?.map_err(Failure::from)?;
-        let mut data = frame.into_data().unwrap_or_default();
-        data.truncate(usize::try_from(*remaining).unwrap_or(usize::MAX));
-        *remaining -= data.len() as u64;
-        Poll::Ready(Some(Ok(Frame::data(data))))
+        let Some(body) = &mut self.get_mut().body else { return Poll::Ready(None) };
+        Pin::new(body).poll_frame(cx).map_err(Failure::from)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.remaining == Some(0) || self.body.as_ref().is_none_or(Incoming::is_end_stream)
+        self.body.as_ref().is_none_or(Incoming::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {

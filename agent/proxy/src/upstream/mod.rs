@@ -65,6 +65,8 @@ pub(crate) enum Failure {
     Exchange(#[from] hyper::Error),
     #[error("the backend closed the connection before the end of its response")]
     Truncated,
+    #[error("the backend sent `Transfer-Encoding: identity` without `Connection: close`; remove the former")]
+    IdentityCoding,
     #[error("the backend switched protocols unexpectedly")]
     Upgrade,
     #[error("the response is larger than a Middleware allows")]

@@ -104,12 +104,7 @@ async fn receive_strictly(io: Io) -> hyper::Result<Received> {
 
 #[tokio::test(start_paused = true)]
 async fn the_mistakes_of_old_servers_are_repaired() {
-    for (field, expected) in [
-        ("A: b \r\n \t c\r\n\td", Some("b c d")),
-        ("A \t: b", Some("b")),
-        ("A b: c", None),
-        ("Transfer-Encoding: identity", None),
-    ] {
+    for (field, expected) in [("A: b \r\n \t c\r\n\td", Some("b c d")), ("A \t: b", Some("b")), ("A b: c", None)] {
         let response = format!("HTTP/1.1 200 OK\r\n{field}\r\nContent-Length: 2\r\n\r\nhi");
         for step in [1, MAX_BUFFER] {
             let exchanging = exchange(backend(response.as_bytes(), step, false), None);
@@ -218,14 +213,22 @@ async fn only_a_connection_whose_response_had_one_clear_end_is_used_again() {
         ("1.1 101 \r\n\r\n", false),
         ("1.1 200 OK\r\n\r\nunsized", false),
         ("1.1 200 OK\r\nContent-Length: 2\r\n\r\nhiHTTP/1.1 200 OK\r\n\r\n", false),
-        ("1.1 200 OK\r\nContent-Length: 9\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", false),
-        ("1.1 200 OK\r\nContent-Length: 2\r\nTransfer-Encoding: identity\r\n\r\nhi", false),
+        ("1.1 200 OK\r\nContent-Length: 9\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\nrest", false),
+        ("1.1 200 OK\r\nConnection: close\r\nTransfer-Encoding: identity\r\n\r\nunsized", false),
     ] {
         let pool = Arc::default();
         let io = backend(format!("HTTP/{response}").as_bytes(), MAX_BUFFER, response.ends_with("unsized"));
         exchange(io, Some(&pool)).await.unwrap();
         assert_eq!(pool.take(KEY, FOREVER, false, Instant::now()).is_some(), is_reusable, "{response}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_whose_end_would_never_come_is_refused() {
+    let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nTransfer-Encoding: identity\r\n\r\nhi";
+    let exchanging = exchange(backend(response, MAX_BUFFER, false), None);
+    let result = tokio::time::timeout(Duration::from_secs(30), exchanging).await.unwrap();
+    assert!(matches!(result, Err(Failure::IdentityCoding)));
 }
 
 #[tokio::test]
