@@ -9,7 +9,8 @@ use coracle_schema::yaml;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use similar::{Algorithm, ChangeTag};
+use similar::ChangeTag;
+use similar::algorithms::{Capture, Compact, Replace, myers};
 
 /// Each one takes several requests to the cluster.
 const OBJECTS_MAX: usize = 500;
@@ -111,7 +112,10 @@ fn write(object: &[u8]) -> Result<String, Status> {
 fn diff<'a>(old: &'a str, new: &'a str) -> Vec<Vec<(char, &'a str)>> {
     let [old, new] = [old, new].map(|text| text.lines().collect::<Vec<_>>());
     let deadline = Some(Instant::now() + DIFF_TIMEOUT);
-    let operations = similar::capture_diff_slices_deadline(Algorithm::Myers, &old, &new, deadline);
+    // The functions that take an `Algorithm` instantiate all algorithms many times, which adds a MiB to the binary.
+    let mut hook = Compact::new(Replace::new(Capture::new()), &old, &new);
+    let Ok(()) = myers::diff_deadline_raw(&mut hook, &old, 0..old.len(), &new, 0..new.len(), deadline);
+    let operations = hook.into_inner().into_inner().into_ops();
     let hunks = similar::group_diff_ops(operations, CONTEXT_LINES).into_iter().map(|operations| {
         let changes = operations.iter().flat_map(|operation| operation.iter_changes(&old, &new));
         let lines = changes.map(|change| {
