@@ -103,8 +103,7 @@ impl FromStr for Range {
         let (first, last) = if let Some((first, last)) = text.split_once('-') {
             (first.trim().parse().map_err(|_| expected())?, last.trim().parse().map_err(|_| expected())?)
         } else if text.contains('/') {
-            let network: IpNet = text.parse().map_err(|_| expected())?;
-            usable(network)
+            usable(crate::address::parse_range(text).ok_or_else(expected)?)
         } else {
             let ip: IpAddr = text.parse().map_err(|_| expected())?;
             (ip, ip)

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use coracle_apimachinery::address::parse_range;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use ipnet::IpNet;
@@ -141,7 +142,7 @@ impl Node {
             is_pending: annotations.pending.is_some(),
             is_metered: annotations.metered.is_some(),
             flannel: flannel.into_iter().filter_map(|(data, machine)| FlannelLink::parse(data, machine)).collect(),
-            pod_cidrs: texts.iter().filter_map(|text| Some(text.parse::<IpNet>().ok()?.trunc())).collect(),
+            pod_cidrs: texts.iter().filter_map(|text| Some(parse_range(text)?.trunc())).collect(),
             ingress_label: labels.remove(coracle_common::ingress::NODE_LABEL),
             zone: labels.remove(LABEL_ZONE).filter(|zone| !zone.is_empty()),
             is_ready: raw.status.conditions.iter().flatten().any(|one| one.kind == "Ready" && one.status == "True"),

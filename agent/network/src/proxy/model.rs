@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use coracle_apimachinery::address::parse_range;
 use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ingress_ports::{HOLDERS_ANNOTATION, NAMESPACE, PortHolders};
 use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
@@ -270,7 +271,7 @@ impl Service {
         if let Some(text) = annotation.filter(|text| source_ranges.is_empty() && !text.trim().is_empty()) {
             source_ranges.extend(text.split(',').map(str::to_owned));
         }
-        let source_ranges = source_ranges.iter().map(|text| text.trim().parse().unwrap_or(NOBODY)).collect();
+        let source_ranges = source_ranges.iter().map(|text| parse_range(text.trim()).unwrap_or(NOBODY)).collect();
         Ok(Some(Self {
             uid: raw.metadata.uid,
             created: raw.metadata.creation_timestamp.unwrap_or_default(),

@@ -143,6 +143,7 @@ fn the_annotation_gives_the_source_ranges_unless_the_field_does() {
     assert_eq!(ranges(" 10.0.0.0/8, 192.0.2.0/24", json!([])), "[10.0.0.0/8, 192.0.2.0/24]");
     assert_eq!(ranges("10.0.0.0/8", json!(["192.0.2.0/24"])), "[192.0.2.0/24]");
     assert_eq!(ranges(" ", Value::Null), "[]");
+    assert_eq!(ranges("", json!(["010.0.0.0/8"])), "[10.0.0.0/8]");
 }
 
 /// The elements of a table with this Service alone, and its notice.
