@@ -99,7 +99,7 @@ impl Endpoint {
         let client = HttpClient::new(connector, PoolOptions { max_idle_per_host: 0, ..PoolOptions::default() });
         let mut request = Request::builder().method(method).uri(&self.uri);
         for (name, value) in payload.headers {
-            request = request.header(name, value);
+            request = request.header(name, value.as_bytes());
         }
         if let Some(value) = &self.authorization {
             request = request.header(AUTHORIZATION, value);

@@ -237,7 +237,7 @@ pub mod testing {
     use rcgen::{Attribute, CertificateParams, DistinguishedName, DnType, KeyPair};
 
     pub fn request_pem(common_name: &str, organization: &str, names: &[&str]) -> (String, KeyPair) {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         (params(common_name, organization, names).serialize_request(&key).unwrap().pem().unwrap(), key)
     }
 
@@ -251,7 +251,7 @@ pub mod testing {
         let extension = der(0x30, &[&[0x06, 0x03, 0x55, 0x1d, 0x11], &der(0x04, &[&alternative])]);
         let values = der(0x31, &[&der(0x30, &[&extension])]);
         let again = Attribute { oid: &[1, 2, 840, 113549, 1, 9, 14], values };
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let params = params(common_name, organization, names);
         params.serialize_request_with_attributes(&key, vec![again]).unwrap().pem().unwrap()
     }

@@ -248,7 +248,8 @@ mod tests {
             if let Some(uid) = uid {
                 params.distinguished_name.push(DnType::CustomDnType(vec![1, 3, 6, 1, 4, 1, 57683, 2]), uid);
             }
-            let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            let certificate =
+                params.self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()).unwrap();
             user(certificate.der())
         };
         assert_eq!(user_with(None).unwrap().uid, "");

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use clap::Args;
+use coracle_apimachinery::address::parse_range;
 use coracle_apimachinery::load_balancer::AddressPool;
 use coracle_common::overlay::OverlayBackend;
 use coracle_network::announce::placement;
@@ -169,7 +170,7 @@ fn parse<T, E: std::fmt::Display>(
 fn cidrs(text: &str, (longest_v4, longest_v6): (u8, u8)) -> Result<Vec<IpNet>, String> {
     let parse = |text: &str| -> Result<IpNet, String> {
         let expected = "expected a range such as \"10.42.0.0/16\", or one of each family, \"10.42.0.0/16,fd42::/56\"";
-        let net: IpNet = text.trim().parse().map_err(|_| expected.to_owned())?;
+        let net = parse_range(text.trim()).ok_or_else(|| expected.to_owned())?;
         let longest = if net.addr().is_ipv4() { longest_v4 } else { longest_v6 };
         if net.prefix_len() > longest {
             return Err(format!("{net} is too small; use a range of at least /{longest}"));

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::Args;
+use coracle_apimachinery::address::parse_range;
 use coracle_common::ingress::Settings;
 use ipnet::IpNet;
 
@@ -57,8 +58,8 @@ impl NodeIngressArgs {
 }
 
 fn range(text: &str) -> Result<IpNet, &'static str> {
-    let range = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    range.map_err(|_| "expected an address or a range, such as 192.0.2.0/24")
+    let range = parse_range(text).or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
+    range.ok_or("expected an address or a range, such as 192.0.2.0/24")
 }
 
 #[cfg(test)]

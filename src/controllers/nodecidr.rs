@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
+use coracle_apimachinery::address::parse_range;
 use coracle_apimachinery::client::resource::NODES;
 use coracle_apimachinery::client::{Api, Informer, Key, Object, PatchKind, Subscription};
 use coracle_apimachinery::collections::OrdSet;
@@ -143,7 +144,7 @@ fn ranges_of(node: &Object) -> serde_json::Result<Vec<IpNet>> {
         pod_cidrs: Option<Vec<String>>,
     }
     let spec = node.decode::<Node>()?.spec.unwrap_or_default();
-    Ok(spec.pod_cidrs.iter().flatten().chain(&spec.pod_cidr).filter_map(|text| text.parse().ok()).collect())
+    Ok(spec.pod_cidrs.iter().flatten().chain(&spec.pod_cidr).filter_map(|text| parse_range(text)).collect())
 }
 
 struct NodeCidrs {

@@ -66,7 +66,7 @@ impl Certificate {
             let date = jiff::tz::Offset::UTC.to_datetime(at).date();
             rcgen::date_time_ymd(date.year().into(), date.month().unsigned_abs(), date.day().unsigned_abs())
         };
-        let key = rcgen::KeyPair::generate()?;
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut parameters = rcgen::CertificateParams::new(names)?;
         parameters.distinguished_name.push(rcgen::DnType::CommonName, "Coracle dashboard");
         parameters.extended_key_usages.push(rcgen::ExtendedKeyUsagePurpose::ServerAuth);
@@ -76,7 +76,7 @@ impl Certificate {
     }
 
     fn new(own: &OwnCertificate) -> Result<Certificate, CertificateError> {
-        let provider = Arc::new(coracle_http::tls::provider());
+        let provider = Arc::new(coracle_http::tls::server_provider());
         let resolver = Arc::new(SingleCertAndKey::from(own.certified(&provider)?));
         let builder = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let config = builder.map_err(ConfigError::Tls)?.with_no_client_auth().with_cert_resolver(resolver);

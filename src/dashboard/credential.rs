@@ -85,7 +85,7 @@ pub(crate) fn impersonation(user: &User) -> Result<HeaderMap, CredentialError> {
     for (suffix, values) in named.into_iter().map(|(suffix, values)| (suffix.to_owned(), values)).chain(extra) {
         for value in values.iter().filter(|value| !value.is_empty()) {
             let name = HeaderName::try_from(format!("impersonate-{suffix}"));
-            let (Ok(name), Ok(header)) = (name, HeaderValue::try_from(value)) else {
+            let (Ok(name), Ok(header)) = (name, HeaderValue::from_bytes(value.as_bytes())) else {
                 return Err(CredentialError::Impersonation(value.clone()));
             };
             headers.append(name, header);

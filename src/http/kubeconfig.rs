@@ -146,7 +146,7 @@ impl Kubeconfig {
 /// # Errors
 /// The token has characters that a header cannot carry.
 pub fn bearer(token: &str) -> Result<HeaderValue, http::header::InvalidHeaderValue> {
-    let mut value = HeaderValue::from_str(&format!("Bearer {token}"))?;
+    let mut value = HeaderValue::from_bytes(format!("Bearer {token}").as_bytes())?;
     value.set_sensitive(true);
     Ok(value)
 }

@@ -86,7 +86,8 @@ impl Registry {
             other => other?,
         };
         if response.status().is_success() {
-            let media_type = HeaderValue::try_from(manifest.references.media_type).map_err(http::Error::from)?;
+            let media_type =
+                HeaderValue::from_bytes(manifest.references.media_type.as_bytes()).map_err(http::Error::from)?;
             response.headers_mut().insert(CONTENT_TYPE, media_type);
         }
         Ok(response)

@@ -149,9 +149,9 @@ fn certificates(dir: &Path) {
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     // With the same name as the leaf, OpenSSL would take the leaf for self-signed.
     authority.distinguished_name.push(DnType::CommonName, "registry test CA");
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let ca = authority.self_signed(&key).unwrap();
-    let leaf_key = KeyPair::generate().unwrap();
+    let leaf_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let leaf = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     let leaf = leaf.signed_by(&leaf_key, &Issuer::new(authority, key)).unwrap();
     for (file, text) in [("ca.pem", ca.pem()), ("cert.pem", leaf.pem()), ("key.pem", leaf_key.serialize_pem())] {

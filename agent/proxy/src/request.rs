@@ -387,7 +387,7 @@ impl Exchange {
         }
         if let Some(affinity) = route.affinity.as_ref().filter(|_| named != Some(token))
             && let Ok(cookie) =
-                HeaderValue::try_from(format!("{}={token:016x}{}", affinity.cookie, affinity.attributes))
+                HeaderValue::from_bytes(format!("{}={token:016x}{}", affinity.cookie, affinity.attributes).as_bytes())
         {
             response.headers_mut().append(SET_COOKIE, cookie);
         }

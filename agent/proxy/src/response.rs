@@ -77,7 +77,9 @@ pub(crate) fn status(status: StatusCode) -> Response {
 }
 
 pub(crate) fn redirect(code: StatusCode, location: &str) -> Response {
-    let Ok(location) = HeaderValue::try_from(location) else { return status(StatusCode::INTERNAL_SERVER_ERROR) };
+    let Ok(location) = HeaderValue::from_bytes(location.as_bytes()) else {
+        return status(StatusCode::INTERNAL_SERVER_ERROR);
+    };
     let mut response = empty(code);
     response.headers_mut().insert(LOCATION, location);
     response
@@ -259,5 +261,15 @@ impl Body for ResponseBody {
             Some(download) => download.size_hint(),
             None => SizeHint::with_exact(self.text.len() as u64),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_redirect_may_lead_to_a_path_outside_ascii() {
+        assert_eq!(redirect(StatusCode::FOUND, "/café").headers()[LOCATION].as_bytes(), "/café".as_bytes());
     }
 }

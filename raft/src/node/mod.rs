@@ -450,6 +450,16 @@ impl Node {
         self.inner.serving.contacts.suspend_elections();
     }
 
+    /// For each membership in the log, the sizes of its sets of voters.
+    pub(crate) async fn voter_counts(&self) -> Vec<Vec<usize>> {
+        use futures::StreamExt;
+        use openraft::entry::RaftPayload;
+
+        let entries: Vec<_> = self.inner.serving.log.upgrade().unwrap().stream(..).collect().await;
+        let memberships = entries.into_iter().filter_map(|entry| entry.unwrap().payload.get_membership());
+        memberships.map(|membership| membership.get_joint_config().iter().map(|set| set.len()).collect()).collect()
+    }
+
     /// Ends this member as if its process were killed: nothing is handed over, nothing closed.
     pub(crate) async fn kill(self) {
         self.inner.closing.send_replace(true);

@@ -237,6 +237,20 @@ async fn a_follower_whose_disk_stalls_is_not_missed() {
     cluster.end().await;
 }
 
+/// The engine's task for a follower holds the log until its stream has ended, even after the engine has stopped.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_whose_disk_stalls_does_not_keep_a_stopped_leader_from_starting() {
+    let mut cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    cluster.members[(leader + 1) % 3].disk.stall();
+    cluster.put(leader, "/a", "1").await;
+    // Unlike `Cluster::stop`, this leaves it to the member to close its connections.
+    cluster.members[leader].node.take().unwrap().shutdown().await;
+    cluster.start(leader).await;
+    assert_eq!(cluster.get(leader, "/a").await.as_deref(), Some("1"));
+    cluster.end().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broken_disk_stops_its_member_and_no_other() {
     let mut cluster = Cluster::of(3).await;

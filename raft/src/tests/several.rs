@@ -221,6 +221,16 @@ async fn a_removed_member_is_notified_and_its_requests_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_single_voter_joins_and_leaves_through_a_joint_membership() {
+    let cluster = Cluster::of(2).await;
+    cluster.node(0).remove_member(cluster.id(1)).await.unwrap();
+    cluster.put(0, "/a", "1").await;
+    let expected: [&[usize]; 6] = [&[1], &[1], &[1, 2], &[2], &[2, 1], &[1]];
+    assert_eq!(cluster.node(0).voter_counts().await, expected);
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_leader_can_be_removed_and_a_needed_member_can_not() {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;

@@ -61,7 +61,7 @@ pub async fn proxy(call: &Call<'_>, incoming: Incoming) -> Result<Response<Body>
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
         let location = format!("{}/{}", call.info.path, call.query.to_text());
-        if let Ok(location) = header::HeaderValue::from_str(&location) {
+        if let Ok(location) = header::HeaderValue::from_bytes(location.as_bytes()) {
             response.headers_mut().insert(header::LOCATION, location);
         }
         return Ok(response);

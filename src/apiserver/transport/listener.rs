@@ -145,7 +145,7 @@ impl Listener {
         limits: Limits,
         protocols: Protocols,
     ) -> Result<Listener, ListenError> {
-        let provider = Arc::new(coracle_http::tls::provider());
+        let provider = Arc::new(coracle_http::tls::server_provider());
         let mut config = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(ListenError::Tls)?

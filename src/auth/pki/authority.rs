@@ -83,7 +83,7 @@ fn random_serial(marker: Option<Marker>) -> Result<SerialNumber, PkiError> {
 impl Authority {
     /// A new self-signed authority, valid until ten years after `now`.
     pub fn create(common_name: &str, now: SystemTime) -> Result<Authority, PkiError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let params = authority_params(common_name, now + AUTHORITY_LIFETIME)?;
         let certificate_pem = params.self_signed(&key)?.pem();
         Authority::from_pem(&certificate_pem, &key.serialize_pem())
@@ -179,7 +179,7 @@ impl Authority {
         marker: Option<Marker>,
         now: SystemTime,
     ) -> Result<Leaf, PkiError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let not_after = (now + LEAF_LIFETIME).min(self.not_after);
         let mut params = CertificateParams::default();
         params.not_before = NOT_BEFORE.into();

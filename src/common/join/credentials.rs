@@ -54,7 +54,7 @@ impl FreshKey {
     /// # Errors
     /// The name cannot be in a certificate.
     pub fn make(node_name: &str) -> Result<FreshKey, CredentialsError> {
-        let key = KeyPair::generate().map_err(CredentialsError::Request)?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(CredentialsError::Request)?;
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
@@ -225,7 +225,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     fn issue(csr: &str, seconds: u64) -> String {
-        let ca_key = KeyPair::generate().unwrap();
+        let ca_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let issuer = rcgen::Issuer::new(CertificateParams::default(), ca_key);
         let mut request = rcgen::CertificateSigningRequestParams::from_pem(csr).unwrap();
         let now = std::time::SystemTime::now();
@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn pem_is_what_others_write() {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = CertificateParams::default().self_signed(&key).unwrap();
         assert_eq!(pem::encode(pem::CERTIFICATE, certificate.der()), certificate.pem());
     }

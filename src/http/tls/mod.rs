@@ -25,6 +25,8 @@ mod verify;
 use std::io;
 use std::sync::Arc;
 
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::kx_group;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -45,8 +47,17 @@ const UNSUPPORTED: &str = "P-521 keys, RSA keys below 2048 bits and signatures b
     deprecated,
     reason = "ring has no post-quantum key exchange, but aws-lc would be a second cryptographic library"
 )]
-pub fn provider() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
+pub fn provider() -> CryptoProvider {
+    // A client sends a key for the first group. The library begins with P-384, which is many times slower in ring.
+    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    CryptoProvider { kx_groups, ..rustls::crypto::ring::default_provider() }
+}
+
+/// The algorithms of a server. In any order, rustls would choose P-384 for every client that supports it, which also costs most
+/// clients a second ClientHello. Every client of TLS 1.3 supports P-256 (RFC 8446, 9.1).
+#[must_use]
+pub fn server_provider() -> CryptoProvider {
+    CryptoProvider { kx_groups: vec![kx_group::X25519, kx_group::SECP256R1], ..provider() }
 }
 
 /// The roots that a server's certificate must lead to.

@@ -20,7 +20,7 @@ impl Identity {
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         change(&mut params);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = match parent {
             Some(parent) => params.signed_by(&key, &parent.issuer),
             None => params.self_signed(&key),
@@ -34,7 +34,7 @@ impl Identity {
 
     /// A server that presents `certificate` and signs with this key.
     pub fn acceptor(&self, certificate: CertificateDer<'static>) -> TlsAcceptor {
-        let provider = Arc::new(super::provider());
+        let provider = Arc::new(super::server_provider());
         let key = PrivatePkcs8KeyDer::from(self.issuer.key().serialize_der()).into();
         let key = CertifiedKey::new(vec![certificate], provider.key_provider.load_private_key(key).unwrap());
         let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();

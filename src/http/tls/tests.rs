@@ -185,3 +185,13 @@ fn pem_may_be_in_any_saved_form() {
         assert!(OwnCertificate::from_pem(&bytes, &bytes).is_ok(), "{form}");
     }
 }
+
+#[tokio::test]
+async fn a_handshake_uses_x25519_and_needs_one_client_hello() {
+    let (own, (near, far)) = (plain("a.test", None), tokio::io::duplex(16 << 10));
+    let (client, name) = (config(Trust::Only(vec![own.der()]), None).unwrap(), ServerName::try_from("a.test").unwrap());
+    let acceptor = own.acceptor(own.der());
+    let (client, _server) = tokio::try_join!(connect(client, name, Box::new(near)), acceptor.accept(far)).unwrap();
+    assert_eq!(client.session().negotiated_key_exchange_group().unwrap().name(), rustls::NamedGroup::X25519);
+    assert_eq!(client.session().handshake_kind(), Some(rustls::HandshakeKind::Full));
+}

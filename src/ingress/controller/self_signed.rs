@@ -21,7 +21,7 @@ pub(crate) fn data(stored: Option<&Value>, members: &OrdSet<String>) -> Result<O
     let (key, mut kept) = match stored.and_then(|secret| Some((stored_key(secret)?, secret["data"].clone()))) {
         Some(usable) => usable,
         None => {
-            let key = KeyPair::generate()?;
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
             let data = json!({KEY: BASE64_STANDARD.encode(key.serialize_pem())});
             (key, data)
         }

@@ -74,7 +74,7 @@ impl Held {
         if let Some(config) = &self.config {
             return Ok(config.clone());
         }
-        let key = rcgen::KeyPair::generate()?;
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let chain = vec![rcgen::CertificateParams::new(["localhost".to_owned()])?.self_signed(&key)?.der().clone()];
         Ok(self.config.insert(config(chain, PrivatePkcs8KeyDer::from(key.serialize_der()).into())?).clone())
     }
@@ -89,7 +89,8 @@ pub(super) fn of_server(keys: &LiveKeys, node: &str, local: IpAddr) -> anyhow::R
 }
 
 async fn request(api: &Client) -> anyhow::Result<Arc<ServerConfig>> {
-    let (key, params) = (rcgen::KeyPair::generate()?, rcgen::CertificateParams::default());
+    let (key, params) =
+        (rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?, rcgen::CertificateParams::default());
     let request = Value::from(params.serialize_request(&key)?.pem()?);
     let pem: Value = tokio::time::timeout(REQUEST_TIMEOUT, api.create(PATH, &request)).await??;
     let chain = CertificateDer::pem_slice_iter(pem.as_str().unwrap_or_default().as_bytes()).flatten().collect();
@@ -97,7 +98,7 @@ async fn request(api: &Client) -> anyhow::Result<Arc<ServerConfig>> {
 }
 
 fn config(chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> anyhow::Result<Arc<ServerConfig>> {
-    let builder = ServerConfig::builder_with_provider(Arc::new(coracle_http::tls::provider()));
+    let builder = ServerConfig::builder_with_provider(Arc::new(coracle_http::tls::server_provider()));
     Ok(Arc::new(builder.with_safe_default_protocol_versions()?.with_no_client_auth().with_single_cert(chain, key)?))
 }
 

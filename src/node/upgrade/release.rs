@@ -140,7 +140,7 @@ pub(super) mod tests {
         let sha256 = hex::encode(ring::digest::digest(&ring::digest::SHA256, content));
         let binaries = json!({super::super::own_architecture(): {"sha256": sha256, "size": content.len()}});
         let manifest = json!({"version": version, "clusterVersions": {"min": 2, "max": 3}, "binaries": binaries});
-        let (key, manifest) = (KeyPair::generate().unwrap(), manifest.to_string());
+        let (key, manifest) = (KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), manifest.to_string());
         let signature = key.sign(manifest.as_bytes()).unwrap();
         (key.public_key_pem(), Signed::new(manifest.into_bytes(), &signature).unwrap())
     }

@@ -224,7 +224,7 @@ fn in_1970_the_certificate_of_a_registry_can_be_expired_but_not_too_new() {
     let host = &cluster.hosts[0];
     // Dates are checked before the issuer.
     for (year, expected) in [(2020, "certificate has expired"), (2090, "unknown authority")] {
-        let (key, ip) = (rcgen::KeyPair::generate().unwrap(), host.address);
+        let (key, ip) = (rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), host.address);
         let mut params = rcgen::CertificateParams::new([ip.to_string()]).unwrap();
         [params.not_before, params.not_after] = [1, 12].map(|month| rcgen::date_time_ymd(year, month, 1));
         let chain = vec![params.self_signed(&key).unwrap().der().clone()];

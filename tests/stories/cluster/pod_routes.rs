@@ -195,7 +195,7 @@ fn start_vpn_server(cluster: &Cluster, host: usize, identity: &std::path::Path) 
 fn a_pod_with_openvpn_as_its_sidecar_passes_its_probes_and_serves_its_service() {
     let (cluster, [agent, provider]) = two_nodes();
     let dir = tempfile::tempdir().unwrap();
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
     let identity = dir.path().join("identity.pem");
     std::fs::write(&identity, certificate.pem() + &key.serialize_pem()).unwrap();

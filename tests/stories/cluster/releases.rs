@@ -231,7 +231,9 @@ fn new_kinds_are_collected(cluster: &Cluster) {
     is_gone(&format!("{bundles}/dependent"));
     is_gone(&format!("{maps}/dependent"));
 
-    let stub = rcgen::CertificateParams::default().serialize_request(&rcgen::KeyPair::generate().unwrap()).unwrap();
+    let stub = rcgen::CertificateParams::default()
+        .serialize_request(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+        .unwrap();
     let stub: &[u8] = stub.der();
     let spec = json!({"signerName": "example.test/signer", "podName": "p", "podUID": "1", "serviceAccountName": "default",
         "serviceAccountUID": "2", "nodeName": "n", "nodeUID": "3", "maxExpirationSeconds": 3600,

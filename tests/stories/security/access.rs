@@ -161,7 +161,7 @@ fn certificates_are_for_those_who_were_approved() {
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name.push(rcgen::DnType::CommonName, "jane");
         params.distinguished_name.push(rcgen::DnType::OrganizationName, group);
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let pem = STANDARD.encode(params.serialize_request(&key).unwrap().pem().unwrap());
         server.apply_try(&format!(
             "apiVersion: certificates.k8s.io/v1\nkind: CertificateSigningRequest\nmetadata: {{name: {name}}}\nspec:\n  \

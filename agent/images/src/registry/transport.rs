@@ -229,7 +229,7 @@ pub(super) fn describe(method: &Method, url: &Url) -> String {
 
 /// A header value that is not logged.
 pub(super) fn sensitive(text: &str) -> Result<HeaderValue, RegistryError> {
-    let mut value = HeaderValue::from_str(text)
+    let mut value = HeaderValue::from_bytes(text.as_bytes())
         .map_err(|_| RegistryError::Damaged("credentials contain characters that HTTP does not allow".to_owned()))?;
     value.set_sensitive(true);
     Ok(value)

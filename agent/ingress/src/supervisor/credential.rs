@@ -46,10 +46,11 @@ impl Credential {
     }
 
     fn create(&self) -> Option<String> {
-        let created = rcgen::generate_simple_self_signed([PEER_NAME.to_owned()])
+        let (certificate, key) = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .and_then(|key| Ok((rcgen::CertificateParams::new([PEER_NAME.to_owned()])?.self_signed(&key)?, key)))
             .inspect_err(|error| tracing::warn!(%error, "failed to create the key of the ingress proxy"))
             .ok()?;
-        let pem = format!("{}{}{}", self.title, created.cert.pem(), created.signing_key.serialize_pem());
+        let pem = format!("{}{}{}", self.title, certificate.pem(), key.serialize_pem());
         if let Err(error) = files::write(&self.file, pem.as_bytes(), 0o600) {
             tracing::warn!(%error, "failed to store the key of the ingress proxy; a restart will create another");
         }

@@ -165,14 +165,15 @@ impl Request {
         for own in &self.headers {
             let invalid = || protocol(format!("net/http: invalid header field value for {:?}", own.name));
             let name = HeaderName::try_from(&own.name).map_err(|_| invalid())?;
-            let value = HeaderValue::try_from(own.value.trim_matches([' ', '\t'])).map_err(|_| invalid())?;
+            let value =
+                HeaderValue::from_bytes(own.value.trim_matches([' ', '\t']).as_bytes()).map_err(|_| invalid())?;
             let is_framing = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::TRAILER].contains(&name);
             let is_repeated = [header::HOST, header::USER_AGENT].contains(&name) && headers.contains_key(&name);
             if !is_framing && !is_repeated {
                 headers.try_append(name, value).map_err(protocol)?;
             }
         }
-        let value = |text: &str| HeaderValue::try_from(text).map_err(protocol);
+        let value = |text: &str| HeaderValue::from_bytes(text.as_bytes()).map_err(protocol);
         if headers.get(header::HOST).is_none_or(HeaderValue::is_empty) {
             headers.try_insert(header::HOST, value(&self.endpoint.to_string())?).map_err(protocol)?;
         }

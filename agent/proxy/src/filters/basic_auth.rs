@@ -148,7 +148,7 @@ pub(super) fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
 
 fn challenge(auth: &BasicAuth) -> Response {
     let realm = auth.realm.replace('\\', "\\\\").replace('"', "\\\"");
-    let value = HeaderValue::try_from(format!("Basic realm=\"{realm}\""));
+    let value = HeaderValue::from_bytes(format!("Basic realm=\"{realm}\"").as_bytes());
     let mut response = response::status(StatusCode::UNAUTHORIZED);
     response.headers_mut().insert(WWW_AUTHENTICATE, value.unwrap_or(HeaderValue::from_static("Basic realm=\"\"")));
     response

@@ -79,7 +79,7 @@ fn has_wildcard(list: &[String]) -> bool {
 
 fn joined<'a>(members: impl Iterator<Item = &'a String>) -> Option<HeaderValue> {
     let text = members.map(String::as_str).collect::<Vec<_>>().join(", ");
-    HeaderValue::try_from(text).ok().filter(|value| !value.is_empty())
+    HeaderValue::from_bytes(text.as_bytes()).ok().filter(|value| !value.is_empty())
 }
 
 fn origin_matches(pattern: &str, origin: &str) -> bool {

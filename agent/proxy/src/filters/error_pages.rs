@@ -91,7 +91,8 @@ fn describe(pages: &ErrorPages, status: StatusCode, exchange: &Exchange, request
         ("x-original-uri", "$request_uri"),
     ];
     for (name, template) in own.into_iter().chain(pages.route_headers.iter().map(|it| (it.0, it.1.as_str()))) {
-        let (name, value) = (HeaderName::from_static(name), HeaderValue::try_from(expand(template, exchange)));
+        let (name, value) =
+            (HeaderName::from_static(name), HeaderValue::from_bytes(expand(template, exchange).as_bytes()));
         headers::remove_with_aliases(&mut request.headers, &name);
         request.headers.extend(value.ok().filter(|value| !value.is_empty()).map(|value| (name, value)));
     }

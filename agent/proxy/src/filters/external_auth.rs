@@ -153,7 +153,7 @@ fn request(auth: &ExternalAuth, exchange: &Exchange, payload: Payload, is_truste
     let mut set = |name: HeaderName, value: &str| {
         headers::remove_with_aliases(&mut headers, &name);
         if !value.is_empty() {
-            headers.insert(name, HeaderValue::try_from(value).ok()?);
+            headers.insert(name, HeaderValue::from_bytes(value.as_bytes()).ok()?);
         }
         Some(())
     };

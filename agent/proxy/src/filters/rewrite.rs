@@ -65,7 +65,7 @@ fn rewrite(change: &PathChange, replaced: Option<String>, exchange: &mut Exchang
         PathChange::Regex { whole, is_exact, .. } => *is_exact && !whole && replaced.is_some(),
         other => matches!(other, PathChange::Full(_)) && request.dialect == Some(Dialect::Traefik),
     };
-    if is_replaced && let Ok(path) = HeaderValue::try_from(request.target.path()) {
+    if is_replaced && let Ok(path) = HeaderValue::from_bytes(request.target.path().as_bytes()) {
         request.headers.insert("x-replaced-path", path);
     }
     let Some((target, stripped)) = changed(change, replaced.as_deref(), &request.target) else {

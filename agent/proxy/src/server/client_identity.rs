@@ -57,7 +57,14 @@ mod tests {
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name.push(rcgen::DnType::CommonName, "jane");
         params.distinguished_name.push(rcgen::DnType::OrganizationName, "#ä,CN=root ");
-        let chain = vec![params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().clone(); 3];
+        let chain = vec![
+            params
+                .self_signed(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+                .unwrap()
+                .der()
+                .clone();
+            3
+        ];
         let policy = Policy {
             clients: Some(Clients { is_required: true, roots: Some(Vec::new()) }),
             description: Some(Description { depth: 1, has_certificate: false }),

@@ -7,13 +7,13 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use coracle_http::tls::{OwnCertificate, ServerStream, accept_after, certificates, client_verifier};
 use coracle_routes::table::{Certificate, Name};
 use coracle_routes::tls::Policy;
-use rustls::crypto::ring;
+use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::{
     Accepted, Acceptor, ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCertUsingSni,
 };
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{CipherSuite, ServerConfig};
+use rustls::{CipherSuite, NamedGroup, ServerConfig};
 
 use super::ClientIdentity;
 use super::socket::Socket;
@@ -177,18 +177,28 @@ impl Hello {
 
 /// What all handshakes share: above all the keys of session tickets, which outlive tables.
 #[derive(Default)]
-pub(crate) struct TlsServer(OnceLock<Result<ServerConfig, rustls::Error>>);
+pub(crate) struct TlsServer {
+    usual: OnceLock<Result<ServerConfig, rustls::Error>>,
+    with_p384: OnceLock<Result<ServerConfig, rustls::Error>>,
+}
 
 impl TlsServer {
-    fn config(&self) -> io::Result<ServerConfig> {
+    /// rustls prefers the slow P-384 to the client's first choice, so that group is enabled only where it is that choice.
+    fn config(&self, hello: &ClientHello<'_>, policy: Option<&Policy>) -> io::Result<ServerConfig> {
+        let known = [NamedGroup::X25519, NamedGroup::secp256r1, NamedGroup::secp384r1];
+        let allowed = policy.map_or(&known[..], |policy| &policy.groups[..]);
+        let first = hello.named_groups().unwrap_or_default().iter().find(|group| allowed.contains(group));
+        let is_usual = matches!(first, Some(NamedGroup::X25519 | NamedGroup::secp256r1));
         let build = || {
-            let builder = ServerConfig::builder_with_provider(Arc::new(coracle_http::tls::provider()));
+            let provider = if is_usual { coracle_http::tls::server_provider() } else { coracle_http::tls::provider() };
+            let builder = ServerConfig::builder_with_provider(Arc::new(provider));
             let builder = builder.with_safe_default_protocol_versions()?.with_no_client_auth();
             let mut config = builder.with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new()));
             config.ticketer = ring::Ticketer::new()?;
             Ok(config)
         };
-        self.0.get_or_init(build).clone().map_err(io::Error::other)
+        let shared = if is_usual { &self.usual } else { &self.with_p384 };
+        shared.get_or_init(build).clone().map_err(io::Error::other)
     }
 
     /// Completes the handshake. A policy can replace `protocols`.
@@ -201,7 +211,7 @@ impl TlsServer {
     ) -> io::Result<(ServerStream, Session)> {
         let key = terms.choose(&hello.accepted.client_hello()).and_then(Identity::key).cloned();
         let key = key.ok_or_else(|| io::Error::other("no certificate for the server name"))?;
-        let mut config = self.config()?;
+        let mut config = self.config(&hello.accepted.client_hello(), terms.policy.as_deref())?;
         config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
         config.cert_resolver = Arc::new(SingleCertAndKey::from(key));
         if let Some(policy) = &terms.policy {
@@ -216,7 +226,7 @@ impl TlsServer {
 }
 
 fn restrict(usual: ServerConfig, policy: &Policy) -> Result<ServerConfig, rustls::Error> {
-    let mut provider = coracle_http::tls::provider();
+    let mut provider = CryptoProvider::clone(usual.crypto_provider());
     provider.cipher_suites.retain(|suite| policy.suites.contains(&suite.suite()));
     provider.kx_groups.retain(|group| policy.groups.contains(&group.name()));
     let versions: Vec<_> = provider.cipher_suites.iter().map(|suite| suite.version()).collect();

@@ -410,7 +410,7 @@ pub fn certificate(names: &[&str]) -> Arc<Certificate> {
         true => rcgen::SanType::URI((*name).try_into().unwrap()),
         false => rcgen::SanType::DnsName((*name).try_into().unwrap()),
     }));
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let chain = params.self_signed(&key).unwrap().pem().into_bytes();
     Arc::new(Certificate { secret: Name::default(), chain, key: key.serialize_pem().into_bytes() })
 }

@@ -194,7 +194,7 @@ impl Issuer<'_> {
             self.save().await?;
         }
         let order = order?;
-        let private_key = rcgen::KeyPair::generate()?.serialize_pem();
+        let private_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem();
         self.ledger.entry_mut(&key, &names).order = Some((order.url().to_owned(), private_key.clone()));
         self.save().await?;
         Ok((order, private_key))

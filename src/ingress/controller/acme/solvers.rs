@@ -73,7 +73,10 @@ impl Issuer<'_> {
 
 /// The certificate of RFC 8737 and its key. The key proves nothing, so it needs no Secret.
 fn certificate(host: &str, digest: &[u8]) -> Result<String, rcgen::Error> {
-    let (key, mut params) = (rcgen::KeyPair::generate()?, rcgen::CertificateParams::new(vec![host.to_owned()])?);
+    let (key, mut params) = (
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+        rcgen::CertificateParams::new(vec![host.to_owned()])?,
+    );
     params.custom_extensions.push(rcgen::CustomExtension::new_acme_identifier(digest));
     Ok(params.self_signed(&key)?.pem() + &key.serialize_pem())
 }

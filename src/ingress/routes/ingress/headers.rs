@@ -107,7 +107,7 @@ fn restrict_hosts_and_scheme(
 
 /// Long policies are often written over several lines.
 pub(super) fn header_value(text: &str) -> Option<HeaderValue> {
-    HeaderValue::from_str(&text.trim().replace(['\r', '\n'], " ")).ok()
+    HeaderValue::from_bytes(text.trim().replace(['\r', '\n'], " ").as_bytes()).ok()
 }
 
 /// An empty value removes the header.

@@ -270,7 +270,7 @@ impl<'a> Reader<'_, '_, 'a> {
         if uses_regex && (is_explicit || has_target) {
             self.settings.matcher = Matcher::NginxRegex;
         }
-        let literal = |text: &str| HeaderValue::from_str(text).ok().filter(|_| !text.contains('$'));
+        let literal = |text: &str| HeaderValue::from_bytes(text.as_bytes()).ok().filter(|_| !text.contains('$'));
         if let Some(prefix) = self.optional("x-forwarded-prefix", "a path without variables", literal) {
             let set = vec![(HeaderName::from_static("x-forwarded-prefix"), prefix)];
             self.settings.late_filters.push(Filter::RequestHeaders(HeaderChanges { set, ..HeaderChanges::default() }));
@@ -431,7 +431,8 @@ impl<'a> Reader<'_, '_, 'a> {
         let response_headers =
             self.required("auth-response-headers", "header names", |text| access::header_names(list(text)));
         let parameter = self.optional("auth-signin-redirect-param", "a parameter name", settings::cookie_name);
-        let sign_in = self.optional("auth-signin", "a URL", |text| HeaderValue::from_str(text).ok().map(|_| text));
+        let sign_in =
+            self.optional("auth-signin", "a URL", |text| HeaderValue::from_bytes(text.as_bytes()).ok().map(|_| text));
         let sign_in = sign_in.map(|url| with_return_url(url, parameter.as_deref().unwrap_or("rd")));
         let set = self.auth_headers();
         let set = self.findings.required(set).unwrap_or_default();

@@ -36,7 +36,7 @@ impl Publisher {
     /// Machines begin with this binary, and releases have the one under test.
     pub fn after(first: PathBuf) -> Publisher {
         let dir = tempfile::Builder::new().prefix("coracle-releases-").tempdir().unwrap();
-        Publisher { key: KeyPair::generate().unwrap(), first, dir }
+        Publisher { key: KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), first, dir }
     }
 
     /// A file with the public key.

@@ -90,7 +90,9 @@ async fn browse(root: &Path, path: &str) -> Result<Response<Body>, Refusal> {
     // The links of a listing are relative.
     let last = path.rsplit_once('/').map_or("logs", |(_, last)| last);
     let mut response = answer(StatusCode::MOVED_PERMANENTLY, TEXT, "");
-    response.headers_mut().extend(HeaderValue::try_from(format!("./{last}/")).map(|to| (header::LOCATION, to)));
+    response
+        .headers_mut()
+        .extend(HeaderValue::from_bytes(format!("./{last}/").as_bytes()).map(|to| (header::LOCATION, to)));
     Ok(response)
 }
 

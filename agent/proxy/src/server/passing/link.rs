@@ -88,7 +88,7 @@ struct Handshake {
 impl Credential {
     pub(super) fn new(pem: &str) -> Result<Self, ConfigError> {
         let own = OwnCertificate::from_pem(pem.as_bytes(), pem.as_bytes())?;
-        let provider = Arc::new(coracle_http::tls::provider());
+        let provider = Arc::new(coracle_http::tls::server_provider());
         let key = SingleCertAndKey::from(own.certified(&provider)?);
         let builder =
             ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13])?;

@@ -64,7 +64,7 @@ impl World {
 
     /// A certificate that is also a CA.
     fn secret(&mut self, name: &str) {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = rcgen::CertificateParams::new(["a.test".to_owned()]).unwrap().self_signed(&key).unwrap();
         let (chain, key) = (pem("CERTIFICATE", certificate.der()), pem("PRIVATE KEY", &key.serialize_der()));
         self.put(Kind::Secret, name, json!({"data": {"tls.crt": chain, "ca.crt": chain, "tls.key": key}}));
