@@ -36,6 +36,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct Wait {
     /// The pod's status shows why it is held.
     is_shown: bool,
+    /// Another pod had the turn meanwhile. Its replacement must not wait for this pod's broken container.
+    had_predecessor: bool,
     /// The message of the last event.
     announced: String,
     /// The images that were pulled ahead, by the container's name and image. The start then needs no registry, whatever the policy.
@@ -187,8 +189,10 @@ impl Run {
         self.set_up_volumes(withheld, tools).await?;
         // One container may create a Secret that another reads. No running pod is stopped on that chance.
         let spec = containers::spec(&self.pod);
-        let is_single = spec.containers.len() == 1 && spec.init_containers.as_ref().is_none_or(Vec::is_empty);
-        let needs_variables = is_taken || is_single;
+        tools.wait.had_predecessor |= is_taken;
+        let may_supply_itself = spec.init_containers.as_ref().is_some_and(|all| !all.is_empty())
+            || (spec.containers.len() > 1 && !tools.wait.had_predecessor);
+        let needs_variables = is_taken || !may_supply_itself;
         let (mut reasons, mut delays) = (WaitReasons::new(), Vec::new());
         for found in containers::containers(&self.pod) {
             if found.kind == ContainerKind::Ephemeral {

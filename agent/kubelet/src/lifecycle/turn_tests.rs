@@ -169,13 +169,12 @@ async fn an_init_container_may_create_a_missing_secret_unless_another_pod_runs()
 
 #[tokio::test(start_paused = true)]
 async fn a_container_may_create_a_secret_that_its_sibling_reads() {
-    let node = serving("ReadWriteOnce").await;
+    let node = with_claim("ReadWriteOnce");
     create(&node, "new", |pod| {
         let reader = json!({"name": "reader", "image": "app", "envFrom": [{"secretRef": {"name": "generated"}}]});
         pod["spec"]["containers"].as_array_mut().unwrap().push(reader);
     });
-    node.api.delete_pod("old", 1);
-    hands_over(&node, "new").await;
+    runs(&node, &["new"]).await;
 }
 
 #[tokio::test(start_paused = true)]
