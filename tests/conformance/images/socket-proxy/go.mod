@@ -1,3 +1,3 @@
 module coracle/tests/conformance/images/socket-proxy
 
-go 1.25.0
+go 1.27
