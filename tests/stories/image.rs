@@ -64,7 +64,8 @@ impl ImageFiles {
         for library in libraries.split_whitespace().filter(|word| word.starts_with('/')) {
             self.copy(library);
         }
-        self.copy(path)
+        // The loader finds libraries outside its usual folders only through the cache.
+        self.copy("/etc/ld.so.cache").copy(path)
     }
 
     fn place(&self, path: &str) -> PathBuf {

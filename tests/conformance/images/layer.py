@@ -39,7 +39,9 @@ class Layer:
         """Adds a program of this machine with its shared libraries."""
         for library in re.findall(r"/\S+\.so\S*", subprocess.check_output(["ldd", source], text=True)):
             # /lib and /lib64 are real directories in the images, not links into /usr.
-            self.copy(library, library.removeprefix("/usr").lstrip("/"))
+            path_in_image = library.removeprefix("/usr").lstrip("/")
+            # Without the machine's ld.so.cache, the loader would not find a library in another folder.
+            self.copy(library, path_in_image if path_in_image.startswith("lib") else f"lib/{Path(library).name}")
         return self.copy(source, path)
 
     def tar(self):

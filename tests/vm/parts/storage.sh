@@ -13,7 +13,8 @@ claim_of() { echo "spec: {accessModes: [ReadWriteOnce], resources: {requests: {s
 sql() { storage_kubectl exec db-0 -- psql -h /data -d postgres -qtAc "$1"; }
 database() { # PostgreSQL of the test host, copied into the VM and mounted into the pod
 	local programs=(/usr/lib/postgresql/*/bin)
-	ldd "${programs[0]}"/{postgres,initdb,psql} | awk '/=>/ { sub("^/lib", "/usr/lib", $3); print $3 }' | sort -u |
+	# The guest's loader searches only Debian's folders, whereas the host may prefer other copies of a library.
+	LD_LIBRARY_PATH=/usr/lib/$(uname -m)-linux-gnu ldd "${programs[0]}"/{postgres,initdb,psql} | awk '/=>/ { sub("^/lib", "/usr/lib", $3); print $3 }' | sort -u |
 		tar -chf "$dir/postgres.tar" --exclude=bitcode --exclude=man -T - /usr/{lib,share}/postgresql
 	vm put "$prefix-1" "$dir/postgres.tar" /postgres.tar
 	on 1 'tar -C / --skip-old-files -xf /postgres.tar && sync'
