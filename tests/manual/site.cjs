@@ -82,7 +82,7 @@ for (const [size, viewport] of Object.entries(SIZES)) {
     const page = await open(viewport);
     for (const [words, target] of Object.entries(SEARCHES)) {
       await page.goto(`${root}index.html`);
-      await page.locator(".md-search__button, .md-header__button[for=__search]").locator("visible=true").first().click();
+      await page.locator(".md-search__button, [data-md-component=search-toggle]").locator("visible=true").first().click();
       await page.getByPlaceholder("Search").fill(words);
       const result = page.locator(`ol a[href*="${target}"]`).first();
       await result.waitFor();
