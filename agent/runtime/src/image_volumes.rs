@@ -41,8 +41,14 @@ pub(crate) fn create(
     if declared.is_empty() {
         return Ok(Vec::new());
     }
-    let linked = mounts.iter().filter_map(|mount| linked_mount(rootfs, mount, mounts));
-    let mounts: &[Mount] = &mounts.iter().cloned().chain(linked).collect::<Vec<_>>();
+    let linked: Vec<_> = mounts.iter().filter_map(|own| Some((own, linked_mount(rootfs, own, mounts)?))).collect();
+    let mounts: &[Mount] = &mounts.iter().chain(linked.iter().map(|(_, real)| real)).cloned().collect::<Vec<_>>();
+    // Mounts are made in the order of their depth, so a copy could cover a volume that a shorter path has led below it.
+    let depth = |path: &str| Path::new(&clean(path)).components().count();
+    let would_cover = |path: &str| {
+        let mut earlier = linked.iter().filter(|(own, _)| depth(&own.container_path) <= depth(path));
+        earlier.any(|(_, real)| Path::new(&real.container_path).starts_with(path))
+    };
     let paths = paths(declared)?.into_iter().map(|path| link_target(rootfs, &path, mounts).unwrap_or(path));
     let paths: Vec<String> = paths.filter(|path| !is_provided(path, mounts)).collect();
     let copies = most_copies(rootfs, &paths);
@@ -58,7 +64,9 @@ pub(crate) fn create(
             continue;
         }
         let host_path = writable.join(FOLDER).join(volumes.len().to_string());
-        if copy(rootfs, &path, &host_path, owner).map_err(step(format!("copy the image's volume {path:?}")))? {
+        if !would_cover(&path)
+            && copy(rootfs, &path, &host_path, owner).map_err(step(format!("copy the image's volume {path:?}")))?
+        {
             volumes.push(Mount { container_path: path, host_path, ..Mount::default() });
         }
     }
@@ -312,7 +320,7 @@ mod tests {
 
     #[test]
     fn a_persistent_volume_that_is_mounted_through_a_link_receives_the_data() {
-        for (declared, is_filled) in [("/var/db", false), ("/var/db/data", true)] {
+        for (declared, is_filled) in [("/var", false), ("/var/db", false), ("/var/db/data", true)] {
             let dir = tempfile::tempdir().unwrap();
             let place = |path: &str| dir.path().join(path);
             for folder in ["rootfs/var/db/data", "claim"] {
