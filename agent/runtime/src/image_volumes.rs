@@ -43,11 +43,14 @@ pub(crate) fn create(
     }
     let linked: Vec<_> = mounts.iter().filter_map(|own| Some((own, linked_mount(rootfs, own, mounts)?))).collect();
     let mounts: &[Mount] = &mounts.iter().chain(linked.iter().map(|(_, real)| real)).cloned().collect::<Vec<_>>();
-    // Mounts are made in the order of their depth, so a copy could cover a volume that a shorter path has led below it.
+    // Mounts are made in the order of their depth, so a copy could cover a persistent volume if links lead either elsewhere.
     let depth = |path: &str| Path::new(&clean(path)).components().count();
     let would_cover = |path: &str| {
-        let mut earlier = linked.iter().filter(|(own, _)| depth(&own.container_path) <= depth(path));
-        earlier.any(|(_, real)| Path::new(&real.container_path).starts_with(path))
+        let plain = mounts.iter().take(mounts.len() - linked.len()).filter(|own| own.is_persistent);
+        let all = plain.map(|own| (own, own)).chain(linked.iter().map(|(own, real)| (*own, real)));
+        all.filter(|(own, _)| depth(&own.container_path) <= depth(path)).any(|(_, real)| {
+            Path::new(&clean(&real.container_path)).starts_with(follow_links(rootfs, path).as_deref().unwrap_or(path))
+        })
     };
     let paths = paths(declared)?.into_iter().map(|path| link_target(rootfs, &path, mounts).unwrap_or(path));
     let paths: Vec<String> = paths.filter(|path| !is_provided(path, mounts)).collect();
@@ -316,6 +319,22 @@ mod tests {
         assert_eq!(paths, ["/own"]);
         assert!(place("claim/part").is_dir());
         assert!(!place("claim/db").exists());
+    }
+
+    #[test]
+    fn a_volume_that_links_to_a_folder_above_a_persistent_one_does_not_cover_it() {
+        for (mounted, copies) in [("/srv/db", 0), ("/other/db", 1)] {
+            let dir = tempfile::tempdir().unwrap();
+            let place = |path: &str| dir.path().join(path);
+            for folder in ["rootfs/srv", "rootfs/opt/app", "claim"] {
+                fs::create_dir_all(place(folder)).unwrap();
+            }
+            std::os::unix::fs::symlink("/srv", place("rootfs/opt/app/data")).unwrap();
+            let (container_path, host_path) = (mounted.into(), place("claim"));
+            let mount = Mount { container_path, host_path, is_persistent: true, ..Mount::default() };
+            let volumes = create(&["/opt/app/data".to_owned()], &[mount], &place("rootfs"), &place("writable"), None);
+            assert_eq!(volumes.unwrap().len(), copies, "{mounted}");
+        }
     }
 
     #[test]
