@@ -1,59 +1,52 @@
 # shellcheck shell=bash disable=SC2154
-# Which slow parts `tests/run --ci` runs. $tools is set in tests/run.
+# Which short forms can run on this machine, and which are due. $tools is set in install.sh.
 
-slow_parts=tests/support/slow-parts.txt
-# No slow part starts unless its estimate ends within this time, which leaves a margin below the budget of 70 minutes.
-ci_minutes=${CI_MINUTES:-65}
-# Whatever has changed, the commit's date adds one of these.
-turns=(conformance modern-linux clients conformance-rotating volumes 'doc site optimized' 'dashboard flannel')
-# For each part, the commit since which its files have not been tested in CI on this machine.
+slow_parts_table=tests/support/slow-parts.txt
+# For each part, the commit since which its short form has not passed on this machine.
 untested_since=$tools/untested-since
-# The parts that have passed on this machine, whose tools are therefore built.
-with_tools=$tools/built
+# For each cache that has been built on this machine, the checksum of the pins that it was built from.
+built_caches=$tools/built-caches
 
-# In UTC. Unlike the clock, the commit selects the same tests when a run is repeated.
-commit_time() { git log -1 --no-show-signature --format=%ct 2>/dev/null || date +%s; }
-commit_day() { echo $(($(commit_time) / 86400)); }
-completed_rotations() { echo $(($(commit_day) / ${#turns[@]})); }
+# Unlike the clock, the commit selects the same tests when a run is repeated.
+commit_seed() { echo $((0x$({ git rev-parse HEAD 2>/dev/null || cat Cargo.lock; } | sha256sum | cut -c1-8) % 999999 + 1)); }
 
-slow_rows() { sed '/^#/d; /^$/d' "$slow_parts"; }
+table_rows() { sed -n "s/^$1  *//p" "$slow_parts_table"; } # cache | part
+row() { table_rows "$1" | awk -v name="$2" '$1 == name { $1 = ""; print }'; } # cache | part, name
+caches_of() { row part "$1" | awk '{ gsub(",", " ", $1); print $1 }'; } # part
+short_parts() {
+	local name
+	for name in $(slow_parts); do
+		if is_function "short_$name"; then echo "$name"; fi
+	done
+}
+
+pins_of() { # cache
+	local paths
+	read -ra paths < <(row cache "$1")
+	{ git ls-files --stage -- "${paths[@]}"; echo "$previous_release $emulated_release"; } | sha256sum
+}
+has_caches() { # part
+	local cache
+	for cache in $(caches_of "$1"); do
+		[ "$(cat "$built_caches/$cache" 2>/dev/null)" = "$(pins_of "$cache")" ] || return 1
+	done
+}
+
 is_ancestor() { [ -n "$1" ] && git merge-base --is-ancestor "$1" HEAD 2>/dev/null; }
 recorded_commit() { is_ancestor "$(cat "$untested_since/$1" 2>/dev/null)" && cat "$untested_since/$1"; } # part
-
 # The commit before the change: CI_BASE, or else the last one that is twelve hours older than the newest.
 change_base() {
+	local newest
 	if is_ancestor "${CI_BASE:-}"; then echo "$CI_BASE"; return; fi
-	git rev-list -1 --before="@$(($(commit_time) - 12 * 3600))" HEAD | grep . || git hash-object -t tree /dev/null
+	newest=$(git log -1 --no-show-signature --format=%ct)
+	git rev-list -1 --before="@$((newest - 12 * 3600))" HEAD | grep . || git hash-object -t tree /dev/null
 }
 
-# Prints the parts whose files have changed, and then today's turn. The more of a part's files have changed, the earlier it comes.
-due_parts() {
-	local base name paths since changed
-	base=$(change_base)
-	{
-		slow_rows | while read -r name _ _ paths; do
-			read -ra paths <<<"$paths"
-			since=$(recorded_commit "$name" || echo "$base")
-			changed=$(git diff --name-only "$since" -- "${paths[@]}" ':!tests/*.md' | wc -l)
-			[ "$changed" = 0 ] || echo "$((changed * 10000 / $(git ls-files -- "${paths[@]}" | wc -l))) $name"
-		done | sort --stable --numeric-sort --reverse | cut -d' ' -f2
-		xargs -n1 <<<"${turns[$(commit_day) % ${#turns[@]}]}"
-	} | awk '!seen[$0]++'
-}
-
-fits_budget() { # part
-	local minutes first_build
-	read -r _ minutes first_build _ < <(slow_rows | grep "^$1 ")
-	[ -e "$with_tools/$1" ] || minutes=$((minutes + first_build))
-	[ $((SECONDS / 60 + minutes)) -lt "$ci_minutes" ]
-}
-
-record_pass() { # part
-	slow_rows | grep "^$1 " >/dev/null || return 0
-	mkdir -p "$untested_since" "$with_tools"
-	touch "$with_tools/$1"
-	# Outside CI, the caller may have selected another binary or fewer tests.
-	[ -z "$ci" ] || git rev-parse HEAD >"$untested_since/$1"
+# A part without a row concerns every file.
+is_due() { # part
+	local paths=()
+	read -ra paths < <(row part "$1") || true
+	! git diff --quiet "$(recorded_commit "$1" || change_base)" -- "${paths[@]:1}" ':!tests/*.md'
 }
 
 # A part stays due until it has passed, also when later commits do not concern it.
@@ -62,19 +55,30 @@ keep_due() { # part
 	recorded_commit "$1" >/dev/null || change_base >"$untested_since/$1"
 }
 
-# A linter: every part is in the table or has a reason to be absent, and every path in the table exists.
+record_caches() { # part that has passed
+	local cache
+	mkdir -p "$built_caches"
+	for cache in $(caches_of "$1"); do pins_of "$cache" >"$built_caches/$cache"; done
+}
+record_pass() { # part
+	mkdir -p "$untested_since"
+	git rev-parse HEAD >"$untested_since/$1"
+}
+
+# A linter: every slow part has a short form or a reason, and the table names only what exists.
 part_selection() {
-	local name paths path expected listed
-	expected=$(all_parts | grep -vxFf <(printf '%s\n' "${defaults[@]}" "${linters[@]}" | grep -vx doc) | sort)
-	listed=$({ slow_rows | cut -d' ' -f1; sed -n 's/^# never: \([^.]*\)\..*/\1/p' "$slow_parts" | xargs -n1; } | sort)
-	diff <(echo "$expected") <(echo "$listed") || fail "the parts of tests/run (<) differ from those of $slow_parts (>)"
-	for name in $(xargs <<<"${turns[*]}"); do
-		slow_rows | grep "^$name " >/dev/null || fail "the turn $name has no row in $slow_parts"
-	done
-	while read -r name _ _ paths; do
-		read -ra paths <<<"$paths"
-		for path in "${paths[@]}"; do
-			[ -n "$(git ls-files -- "$path")" ] || fail "$slow_parts: no file matches $path in the row $name"
+	local name caches cache paths path
+	diff <(slow_parts | sort) <({ short_parts; table_rows never | cut -d' ' -f1; } | sort) ||
+		fail "each slow part (<) needs either a function short_PART or a row \"never\" in $slow_parts_table (>)"
+	while read -r name caches _; do
+		is_function "short_$name" || fail "$slow_parts_table: $name is no part with a short form"
+		for cache in ${caches//,/ }; do
+			[ -n "$(row cache "$cache")" ] || fail "$slow_parts_table: the cache $cache of $name has no row"
 		done
-	done < <(slow_rows)
+	done < <(table_rows part)
+	while read -ra paths; do
+		for path in "${paths[@]}"; do
+			[ -n "$(git ls-files -- "$path")" ] || fail "$slow_parts_table: no file matches $path"
+		done
+	done < <(table_rows part | awk '{ $1 = $2 = ""; print }'; table_rows cache | awk '{ $1 = ""; print }')
 }

@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2154
-# The parts of tests/run that compile. $log is set there.
+# The parts of tests/run that compile. $run is set there.
 
 # Runs a cargo command on the whole workspace without compiling the dependencies again: they come from the release build. The
 # workspace's own crates are unoptimized and keep their assertions. Final artifacts go to target/tests, so that the
@@ -24,51 +24,47 @@ cargo_for_selected_tests() { # command, its arguments with the packages
 }
 
 # Builds all test programs, once in a run. With --package, cargo would select other features and rebuild dependencies.
-compile_tests() {
-	[ ! -e "$log/programs.json" ] || return 0
-	[ -z "${COMPILED_PROGRAMS:-}" ] || { cp "$COMPILED_PROGRAMS" "$log/programs.json"; return; }
-	cargo_for_tests test --no-run --tests --message-format=json-render-diagnostics >"$log/programs.partial" &&
-		mv "$log/programs.partial" "$log/programs.json"
-}
+compile_tests() (
+	flock 9
+	[ ! -e "$run/programs.json" ] || return 0
+	[ -z "${COMPILED_PROGRAMS:-}" ] || { cp "$COMPILED_PROGRAMS" "$run/programs.json"; return; }
+	cargo_for_tests test --no-run --tests --message-format=json-render-diagnostics >"$run/programs.partial" &&
+		mv "$run/programs.partial" "$run/programs.json"
+) 9>"$run/programs.lock"
 
 # Prints the path of a test program.
-test_program() { executable "$1" True; } # the file of its main function
-executable() { # the file of its main function; True for a test program, False for another
+test_program() { # the file of its main function
 	compile_tests || return
 	python3 -c 'import json, sys
 for message in map(json.loads, sys.stdin):
-    if message.get("executable") and message["target"]["src_path"] == sys.argv[1] and str(message["profile"]["test"]) == sys.argv[2]:
-        print(message["executable"])' "$PWD/$1" "$2" <"$log/programs.json" | grep .
+    if message.get("executable") and message["target"]["src_path"] == sys.argv[1] and message["profile"]["test"]:
+        print(message["executable"])' "$PWD/$1" <"$run/programs.json" | grep .
 }
 
-# Prints the folder of its package and the path of each program with unit tests.
+# Prints the main file, the package's folder and the path of each program with unit tests.
 unit_programs() {
 	compile_tests || return
 	python3 -c 'import json, os, sys
 for message in map(json.loads, sys.stdin):
     if message.get("executable") and message["profile"]["test"] and message["target"]["kind"] in (["lib"], ["bin"]):
-        print(os.path.dirname(message["manifest_path"]), message["executable"], sep="\t")' <"$log/programs.json" | sort | grep .
+        print(os.path.relpath(message["target"]["src_path"]), os.path.dirname(message["manifest_path"]), message["executable"], sep="\t")' <"$run/programs.json" | sort | grep .
 }
 
-# Exports CORACLE_BIN. Unless the caller has set it, it is a build of the current sources.
+# Exports CORACLE_BIN. Unless the caller has set it, it is the release build of the current sources.
 use_binary() {
-	if [ -z "${CORACLE_BIN:-}" ] && [ -n "$unoptimized" ]; then
-		CORACLE_BIN=$(executable src/main.rs False) || return
-	elif [ -z "${CORACLE_BIN:-}" ] && [ ! -e "$log/built" ]; then
+	if [ -z "${CORACLE_BIN:-}" ] && [ ! -e "$run/built" ]; then
 		cargo build --locked --release --package coracle || return
-		touch "$log/built"
+		touch "$run/built"
 	fi
 	CORACLE_BIN=$(coracle_binary)
 	export CORACLE_BIN
-	echo "$CORACLE_BIN" >"$log/binary"
 }
-use_release_binary() { unoptimized='' use_binary; }
 
 part_build() {
-	use_release_binary
+	use_binary
 	ls -l "$CORACLE_BIN"
 	! ldd "$CORACLE_BIN" 2>&1 | grep -q '=>' || fail "the binary is not static"
-	[ ! -e "$log/built" ] || ! grep -qF .symtab <<<"$(readelf -S "$CORACLE_BIN")" || fail "the binary is not stripped"
+	[ ! -e "$run/built" ] || ! grep -qF .symtab <<<"$(readelf -S "$CORACLE_BIN")" || fail "the binary is not stripped"
 }
 
 part_compile() { compile_tests; }

@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2154
-# The parts of tests/run that run by default. $log and $tools are set there.
+# The parts of tests/run that run by default. $log, $run and $tools are set in tests/support/part.
 
 # The stories that need programs of other projects.
 with_clients=(alerts::alertmanager_ clients:: monitoring:: kms:: csi:: offsite:: recovery::manual::a_backup_)
@@ -13,25 +13,44 @@ in_package() { # package folder, main file below it, arguments of the test progr
 }
 runtime() { in_package agent tests/runtime/main.rs "$@"; }
 network() { in_package agent/network src/lib.rs --ignored --nocapture --test-threads=1 "$@"; }
+side_by_side() { tests/support/side-by-side "$run" "$part" "$@"; } # how many at most; reads the jobs
+
+# Runs each selected test of a program as a job of its own.
+each_test() { # package folder, main file below it, arguments of the test program
+	local folder=$1 program argument at_most=() options=''
+	program=$(test_program "$(realpath --relative-to=. "$folder/$2")")
+	shift 2
+	for argument; do
+		case $argument in
+		--test-threads=*) at_most=("${argument#*=}") ;;
+		--nocapture) options=$'\t--nocapture' ;;
+		esac
+	done
+	"$program" --list --format=terse "$@" | sed -n 's/: test$//p' >"$log/selected"
+	# The list includes ignored tests unless only those are selected.
+	is_among --ignored "$@" || is_among --include-ignored "$@" || {
+		"$program" --list --format=terse --ignored | sed -n 's/: test$//p' >"$log/ignored"
+		grep -vxFf "$log/ignored" "$log/selected" >"$log/rest" || true
+		mv "$log/rest" "$log/selected"
+	}
+	while read -r argument; do
+		printf '%s\tenv\t--chdir=%s\t%s\t--include-ignored\t--exact\t%s%s\n' "$argument" "$folder" "$program" "$argument" "$options"
+	done <"$log/selected" | side_by_side "${at_most[@]}"
+}
 stories() { # arguments of the test program
-	local program
 	install_kubectl
 	use_binary
-	program=$(test_program tests/stories/main.rs)
-	"$program" "$@"
+	each_test . tests/stories/main.rs "$@"
 }
 
-in_folder() { cd "$1" && "$2"; }
-# Not through cargo, which would wait for the linters that compile meanwhile.
+# Not through cargo, which would wait for the linters that compile meanwhile. Only an unstable option reports the time of each test.
 part_unit() {
-	local programs folder program
+	local programs
 	programs=$(unit_programs)
-	while IFS=$'\t' read -r folder program; do
-		echo "== ${program##*/}"
-		step in_folder "$folder" "$program" </dev/null
-	done <<<"$programs"
+	step side_by_side < <(awk -F'\t' -v OFS='\t' '{ print $1, "env", "--chdir=" $2, "RUSTC_BOOTSTRAP=1", $3, "-Zunstable-options", "--report-time" }' <<<"$programs")
+	sed -n 's/^test \(.*\) \.\.\. .* <\([0-9.]*\)s>$/unit test\t\1\t\2\t/p' "$output" >>"$run/times.tsv"
 }
-part_raft() { in_package raft tests/stories/main.rs; }
+part_raft() { each_test raft tests/stories/main.rs; }
 part_runtime() {
 	local name
 	step runtime --skip escape::
@@ -39,19 +58,13 @@ part_runtime() {
 	for name in root:: isolation:: streams:: escape::masked; do step runtime --linux-5.10 "$name" --skip _and_filters_; done
 }
 tools_for_stories() { install_packages buildah runc containernetworking-plugins jq sqlite3 openvpn; }
-part_stories() {
-	step stories --test-threads=4 --skip=cluster::disk --skip=security:: "${with_clients[@]/#/--skip=}" "${with_restic[@]/#/--skip=}"
-	# Alone: a disk cannot be removed while it is in the mount namespace of another story's server.
-	step stories --test-threads=1 cluster::disk
-}
+part_stories() { stories --skip=security:: "${with_clients[@]/#/--skip=}" "${with_restic[@]/#/--skip=}"; }
 tools_for_security() { install_pyyaml; }
 part_security() {
-	local fuzz
-	fuzz=$(test_program tests/fuzz/main.rs)
-	step "$fuzz" --test-threads=2
+	step stories security::
 	step pairs --quick --untimed
 	step runtime escape::
-	step stories --test-threads=2 security::
+	step each_test . tests/fuzz/main.rs
 }
 tools_for_fence-model() { install_packages spin; }
 part_fence-model() { tests/models/run; }
