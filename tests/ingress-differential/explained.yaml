@@ -56,7 +56,7 @@
   field: outcome
   reference: 400|200 b
   coracle: 421
-- reason: Backends disagree about these requests, so they could evade a protection (docs/ingress-proxy.md, "Paths").
+- reason: Backends disagree about these requests, so they could evade a protection (docs/ingress.md, "Requests").
   case: \w+/(ingress/protected path, (suffixes|escaped slashes)|message/(target, (hidden dots|null)|length and chunks))
   request: .*(;|%2F|%5C|%00|chunked).*
   field: outcome

@@ -1,4 +1,5 @@
 //! Every row of docs/limits.md has a test: a trial in [`api`], or the test that `elsewhere.txt` names (`ROW | TEST`).
+//! After its empty line, that file names the tests of internal bounds, which the manual leaves out.
 
 mod api;
 mod client;
@@ -43,11 +44,19 @@ fn collect_functions(folder: &Path, names: &mut BTreeSet<String>) {
     }
 }
 
+/// The limits of some lines of `elsewhere.txt`, each with the name of its test.
+fn named_tests(lines: &str) -> Vec<(&str, &str)> {
+    lines.lines().map(|line| line.split_once(" | ").unwrap()).collect()
+}
+
 #[test]
 fn each_documented_limit_has_a_test() {
-    let cells = PAGE.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
-    let mut documented: Vec<&str> = cells.filter(|cell| !matches!(*cell, "limit" | "---")).collect();
-    let elsewhere: Vec<(&str, &str)> = ELSEWHERE.lines().map(|line| line.split_once(" | ").unwrap()).collect();
+    let tables = PAGE.split("\n\n").filter(|block| block.starts_with("| limit |"));
+    let rows = tables.flat_map(|table| table.lines().skip(2));
+    let mut documented: Vec<&str> = rows.filter_map(|row| row.strip_prefix("| ")?.split(" | ").next()).collect();
+    let (elsewhere, internal) = ELSEWHERE.split_once("\n\n").unwrap();
+    let elsewhere = named_tests(elsewhere);
+    let internal = named_tests(internal);
     let mut tested: Vec<&str> = elsewhere.iter().map(|(row, _)| *row).collect();
     tested.extend(api::TRIALS.iter().map(|(row, _)| *row));
     documented.sort_unstable();
@@ -58,6 +67,6 @@ fn each_documented_limit_has_a_test() {
     for folder in ["src", "agent", "raft", "store", "tests"] {
         collect_functions(&Path::new(env!("CARGO_MANIFEST_DIR")).join(folder), &mut functions);
     }
-    let missing: Vec<_> = elsewhere.iter().filter(|(_, test)| !functions.contains(*test)).collect();
+    let missing: Vec<_> = elsewhere.iter().chain(&internal).filter(|(_, test)| !functions.contains(*test)).collect();
     assert!(missing.is_empty(), "no such tests: {missing:?}");
 }
