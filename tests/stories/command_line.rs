@@ -122,9 +122,7 @@ fn the_join_command_of_a_build_without_a_release_url_installs_an_agent() {
     shell.args(["-c", &line["sudo ".len()..]]).current_dir(machine.path()).env("CORACLE_DATA_DIR", &installed.0);
     shell.env("INSTALL_CORACLE_BIN_DIR", machine.path().join("bin")).env("INSTALL_CORACLE_SYSTEMD_DIR", machine.path());
     shell.env("INSTALL_CORACLE_SKIP_SYSTEMD", "true").env("CORACLE_CONFIG_FILE", "/dev/null");
-    shell
-        .env("CORACLE_NODE_NAME", "a1")
-        .env("CORACLE_NODE_IP", server.host.address.trim_end_matches('1').to_owned() + "2");
+    shell.env("CORACLE_NODE_NAME", "a1").env("CORACLE_NODE_IP", &server.host.outside_address);
     run(&mut shell);
 
     status_with(&server, &[], "\na1 Ready agent 0\n");

@@ -1,9 +1,8 @@
 //! The cluster DNS as its administrator sees it.
 
 use std::net::UdpSocket;
-use std::process::Command;
 
-use crate::harness::{Server, container_of, run};
+use crate::harness::{Network, Server, container_of, run};
 use crate::network::dig;
 use crate::restart::{Probes, beside};
 use crate::{assert_eventually, web};
@@ -98,8 +97,8 @@ fn a_pod_resolves_outside_names_as_its_host_does_despite_a_wildcard_in_the_searc
     // The C library searches, in the network and with the file of the host or the pod.
     let resolve = |(pid, file): (u32, &std::path::Path), name: &str| {
         let script = r#"mount --bind "$0" /etc/resolv.conf && getent -s dns ahosts "$1" | sed 's/ .*//;q'"#;
-        let mut command = Command::new("nsenter");
-        command.arg(format!("--net=/proc/{pid}/ns/net")).args(["unshare", "--mount", "sh", "-c", script]);
+        let mut command = Network::of(pid).command("unshare");
+        command.args(["--mount", "sh", "-c", script]);
         String::from_utf8(run(command.arg(file).arg(name)).stdout).unwrap().trim().to_owned()
     };
     assert_eventually!(60, "the Service has a name", dig(&server, "kubernetes.default.svc.cluster.local"));

@@ -41,7 +41,7 @@ pub fn serve(
     clients: Option<&str>,
     answer: impl Fn(Request) -> Option<Value> + Send + Sync + 'static,
 ) -> Https {
-    let ip = host.address.trim_end_matches('1').to_owned() + "2";
+    let ip = host.outside_address.clone();
     let own = rcgen::generate_simple_self_signed([name.unwrap_or(&ip).to_owned()]).unwrap();
     let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der()).into();
     let provider = Arc::new(coracle_http::tls::provider());

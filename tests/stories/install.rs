@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use crate::assert_eventually;
-use crate::harness::{Background, Host, binary};
+use crate::harness::{Background, Host, binary, output};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/install.sh");
 const ARCH: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
@@ -26,15 +26,13 @@ impl Machine {
         web.args(["httpd", "-f", "-p", "8000", "-h"]).arg(dir.path().join("www")).stdin(Stdio::null());
         let machine = Machine { web: web.spawn().unwrap(), dir, host };
         assert_eventually!(60, "the web server listens", {
-            let url = machine.url();
-            let probe = machine.host.command("curl").args(["-s", "--max-time", "2", &url]).output().unwrap();
-            if probe.status.success() { Ok(()) } else { Err(format!("{probe:?}")) }
+            output(machine.host.command("curl").args(["-sS", "--max-time", "2", &machine.url()]))
         });
         machine
     }
 
     fn url(&self) -> String {
-        let beyond = self.host.address.trim_end_matches('1').to_owned() + "2";
+        let beyond = self.host.outside_address.clone();
         format!("http://{beyond}:8000/")
     }
 
@@ -77,9 +75,7 @@ impl Machine {
         }
         command.env("INSTALL_CORACLE_SKIP_SYSTEMD", "true").env("INSTALL_CORACLE_URL", self.url());
         command.env("CORACLE_CONFIG_FILE", "/dev/null").envs(settings.iter().copied());
-        let output = command.output().unwrap();
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
-        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+        output(&mut command)
     }
 
     fn pid(&self) -> String {
@@ -270,7 +266,7 @@ fn a_token_is_in_a_file_of_root_and_nowhere_else() {
 fn an_agent_that_was_installed_with_the_server_token_does_not_keep_it() {
     let machine = Machine::new();
     machine.publish("1");
-    let (data, address) = (machine.path("server"), machine.host.address.trim_end_matches('1').to_owned() + "2");
+    let (data, address) = (machine.path("server"), machine.host.outside_address.clone());
     let mut server = machine.host.outside(binary());
     server.args(["server", "--disable-agent", "--config=/dev/null", "--token=a-planted-secret", "--node-ip", &address]);
     server.arg("--data-dir").arg(&data).arg("--write-kubeconfig").arg(machine.path("server.yaml"));

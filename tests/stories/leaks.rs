@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_common::instance::Instance;
 
 use crate::assert_eventually;
-use crate::harness::{Server, binary};
+use crate::harness::{Server, binary, eventually};
 use crate::registry::Registry;
 
 /// Between them the pods need everything that a node makes: layers, mounts of each kind, addresses, ports, folders of claims.
@@ -77,14 +77,12 @@ fn forgotten_layers(server: &Server) -> Vec<String> {
 
 /// Waits until nothing is there that was not there before; what still is.
 pub fn leaked(server: &Server, before: &BTreeSet<String>) -> Vec<String> {
-    let deadline = Instant::now() + Duration::from_secs(120);
-    loop {
-        let left: Vec<String> = footprint(server).difference(before).cloned().collect();
-        if left.is_empty() || Instant::now() > deadline {
-            return left;
-        }
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    let mut left = Vec::new();
+    let _ = eventually(Duration::from_secs(120), &mut || {
+        left = footprint(server).difference(before).cloned().collect();
+        if left.is_empty() { Ok(()) } else { Err(String::new()) }
+    });
+    left
 }
 
 fn clean_up(server: &Server, images: &[String]) {

@@ -1,10 +1,9 @@
 //! Names and addresses inside the cluster.
 
-use std::process::Command;
 use std::time::Instant;
 
 use crate::assert_eventually;
-use crate::harness::{Server, binary, container_of, run};
+use crate::harness::{Network, Server, binary, container_of, output, run};
 use crate::web;
 
 #[test]
@@ -20,9 +19,7 @@ fn pods_find_services_by_name() {
 }
 
 pub fn dig(server: &Server, name: &str) -> Result<String, String> {
-    let output = server.host.command("python3").args(["-c", DNS_QUERY, name]).output().unwrap();
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    output(server.host.command("python3").args(["-c", DNS_QUERY, name]))
 }
 
 #[test]
@@ -41,13 +38,8 @@ fn pods_reach_the_api_after_the_machine_got_another_address() {
     let mut server = Server::start(&[]);
     web::deploy(&server);
     let uid = server.kubectl(&["get", "pods", "-o", "jsonpath={.items[0].metadata.uid}"]);
-    let network = format!("--net=/proc/{}/ns/net", container_of(&uid).unwrap());
-    let api = || {
-        let mut curl = Command::new("nsenter");
-        curl.args([&network, "curl", "-sSkf", "--max-time", "5", "https://10.43.0.1/readyz"]);
-        let output = curl.output().unwrap();
-        if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
-    };
+    let pod = Network::of(container_of(&uid).unwrap());
+    let api = || output(pod.command("curl").args(["-sSkf", "--max-time", "5", "https://10.43.0.1/readyz"]));
     assert_eventually!(60, "a pod reaches the API", api());
 
     // What a DHCP client does with another lease.

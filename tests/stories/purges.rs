@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::assert_eventually;
 use crate::cluster::agents::node_is;
 use crate::cluster::hosts::{Cluster, Role};
-use crate::harness::{Server, binary, container_of, run};
+use crate::harness::{Server, binary, container_of, output, run};
 use crate::pushed_pods::{archive, pod};
 
 const SERVER: usize = 0;
@@ -203,9 +203,7 @@ fn purging_needs_a_right_that_admin_has_and_edit_lacks() {
     }
     let as_user = |user: &str, line: &str| {
         let mut command = server.host.command(binary());
-        let output =
-            command.args(line.split(' ')).arg("--kubeconfig").arg(server.dir.path().join(user)).output().unwrap();
-        if output.status.success() { Ok(()) } else { Err(String::from_utf8(output.stderr).unwrap()) }
+        output(command.args(line.split(' ')).arg("--kubeconfig").arg(server.dir.path().join(user))).map(drop)
     };
     // A controller fills in the rules of the aggregated roles.
     assert_eventually!(TIMEOUT, "edit has its rules", as_user("edit", "images ls --cluster"));

@@ -12,7 +12,7 @@ use coracle_common::instance::Instance;
 use coracle_runtime::cgroup::Hierarchy;
 
 use crate::assert_eventually;
-use crate::harness::{Host, Server, container_of, kill9, run};
+use crate::harness::{Host, Network, Server, container_of, kill9, run};
 
 /// Only what is lost takes this long.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -41,11 +41,7 @@ spec:
 
 /// Runs `work` on a thread in the network namespace of a process.
 pub fn beside<T: Send + 'static>(pid: u32, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    let namespace = std::fs::File::open(format!("/proc/{pid}/ns/net")).unwrap();
-    std::thread::spawn(move || {
-        nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
-        work()
-    })
+    Network::of(pid).spawn(work)
 }
 
 /// Clients in the network of pods, each of which repeats one attempt.

@@ -10,8 +10,7 @@ use serde_json::json;
 use super::agents::node_is;
 use super::hosts::{Cluster, Host, Role};
 use crate::assert_eventually;
-use crate::harness::{binary, container_of, kill9, run};
-use crate::ingress::output;
+use crate::harness::{Network, binary, container_of, kill9, output, run};
 
 const TIMEOUT: u64 = 90;
 const FIRST: usize = 0;
@@ -173,17 +172,8 @@ impl Site {
     fn names_and_policies_work(&self) {
         let fetch = |uid: &str, name: &str| {
             let script = r#"mount --bind "$0" /etc/resolv.conf && exec curl -sSm2 --noproxy '*' "http://$1.default.svc.cluster.local.:8080/""#;
-            let mut command = Command::new("nsenter");
-            command.args([
-                "--net",
-                "--target",
-                &container_of(uid)?.to_string(),
-                "unshare",
-                "--mount",
-                "sh",
-                "-c",
-                script,
-            ]);
+            let mut command = Network::of(container_of(uid)?).command("unshare");
+            command.args(["--mount", "sh", "-c", script]);
             output(command.arg(self.node().data_dir().join("agent/pods").join(uid).join("resolv.conf")).arg(name))
         };
         for (uid, name, pod) in [(&self.other, "near.peers", "near"), (&self.near, "db", "db")] {

@@ -68,8 +68,6 @@ fn assert_all_set_aside(cluster: &Cluster, components: [&str; 2]) {
     while !missing.is_empty() {
         // The backoff of a pod alone reaches two minutes.
         let events = assert_eventually!(300, "another object is set aside", {
-            // Constant polling would take a core from the server.
-            std::thread::sleep(std::time::Duration::from_secs(1));
             let events = tenant(cluster, &["get", "events", "--field-selector=reason=SetAside"])?;
             if missing.iter().any(|message| events.contains(message)) { Ok(events) } else { Err(missing.join("\n")) }
         });

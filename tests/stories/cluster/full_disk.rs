@@ -16,10 +16,7 @@ use crate::harness::{binary, container_of, run};
 const TIMEOUT: u64 = 180;
 
 fn shows(wanted: &str, read: impl Fn() -> Result<String, String>) {
-    assert_eventually!(TIMEOUT, wanted, {
-        std::thread::sleep(Duration::from_millis(300));
-        read().and_then(|text| text.contains(wanted).then_some(()).ok_or(text))
-    });
+    assert_eventually!(TIMEOUT, wanted, read().and_then(|text| text.contains(wanted).then_some(()).ok_or(text)));
 }
 
 fn status(host: &Host) -> Result<String, String> {
@@ -32,7 +29,7 @@ fn has_reserve(host: &Host) {
 }
 
 /// Takes all free space.
-fn fill(path: &Path) {
+pub fn fill(path: &Path) {
     let Ok(mut file) = File::options().create(true).append(true).open(path) else { return };
     while file.write_all(&[1; 1 << 16]).is_ok() {}
     let _ = file.sync_all();

@@ -78,13 +78,10 @@ impl Load {
 
     /// Waits for an acknowledged write that began after a moment; how long after it was acknowledged.
     pub fn wait_for_a_new_write(&self, moment: Instant, seconds: u64) -> Duration {
-        loop {
-            if self.shared.newest.lock().unwrap().is_some_and(|start| start > moment) {
-                return moment.elapsed();
-            }
-            assert!(moment.elapsed() < Duration::from_secs(seconds), "no write was accepted for {seconds} s");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        assert_eventually!(seconds, "a new write is accepted", {
+            let newest = *self.shared.newest.lock().unwrap();
+            if newest.is_some_and(|start| start > moment) { Ok(moment.elapsed()) } else { Err(String::new()) }
+        })
     }
 
     /// Waits for so many more acknowledged writes.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use super::agents::node_is;
 use super::hosts::{Cluster, Role};
 use crate::assert_eventually;
+use crate::harness::output;
 use crate::web::WEB;
 
 const ADDRESS: &str = "10.80.0.200";
@@ -14,12 +15,7 @@ fn answered(cluster: &Cluster, from: usize) -> Duration {
     let begin = Instant::now();
     assert_eventually!(60, "the load balancer answers", {
         let url = format!("http://{ADDRESS}/");
-        let output = cluster.hosts[from]
-            .command("curl")
-            .args(["-sSf", "--connect-timeout", "0.5", "--max-time", "10", &url])
-            .output()
-            .unwrap();
-        if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+        output(cluster.hosts[from].command("curl").args(["-sSf", "--connect-timeout", "0.5", "--max-time", "10", &url]))
     });
     begin.elapsed()
 }

@@ -8,12 +8,11 @@
 //! - `hosts`: machines on it, and what runs there
 //! - `sites`: private networks behind routers with NAT
 //! - `disks`: disks that stall, fail and lose power
-//! - `client`, `load`, `history`: clients, their responses, and whether that can be
+//! - `load`, `history`: clients, their responses, and whether that can be
 //! - `relay`: pod traffic between sites
 //! - `accidents`: all faults composed at random
 //! - `form`, `kill`, `partition`, `disk`, `full_disk`, `divergence`, `state_files`, `large_state`, `last_day`, `address`, `api_address`, `agents`, `alerts`, `alone`, `clocks`, `dead_machine`, `evidence`, `failover`, `servers_behind_nat`, `watch`, `wireguard`, `witness`, `families`, `load_balancer`, `metered`, `network_policy`, `node_identity`, `overlay`, `pod_routes`, `settings`, `operations`, `recovery`, `releases`, `tasks`, `upgrade`: the stories
 
-mod client;
 pub mod disks;
 mod figures;
 mod history;
@@ -38,7 +37,7 @@ mod evidence;
 pub mod failover;
 mod families;
 mod form;
-mod full_disk;
+pub mod full_disk;
 mod heartbeat;
 mod kill;
 mod large_state;
@@ -67,3 +66,5 @@ mod values;
 mod watch;
 mod wireguard;
 mod witness;
+
+pub use crate::harness::client;

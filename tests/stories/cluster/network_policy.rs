@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::agents::node_is;
 use super::hosts::{Cluster, Host, Role};
 use crate::assert_eventually;
-use crate::harness::{container_of, run};
+use crate::harness::{Network, container_of, run};
 
 const POLICIES: &str = "
 apiVersion: networking.k8s.io/v1
@@ -57,8 +57,7 @@ impl Pod {
     }
 
     pub(super) fn exits_with(&self, code: i32, command: &[&str]) -> Result<(), String> {
-        let network = format!("--net=/proc/{}/ns/net", self.pid);
-        let output = std::process::Command::new("nsenter").arg(network).args(command).output().unwrap();
+        let output = Network::of(self.pid).command(command[0]).args(&command[1..]).output().unwrap();
         if output.status.code() == Some(code) { Ok(()) } else { Err(format!("{output:?}")) }
     }
 

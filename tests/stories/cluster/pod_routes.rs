@@ -2,15 +2,13 @@
 
 use std::io::Write;
 use std::net::TcpListener;
-use std::process::Command;
 
 use serde_json::{Value, json};
 
 use super::agents::node_is;
 use super::hosts::{Cluster, Role};
-use super::switch::inside;
 use crate::assert_eventually;
-use crate::harness::{Background, container_of, run};
+use crate::harness::{Background, Network, container_of, output, run};
 use crate::image::ImageFiles;
 
 /// An address behind the VPN server.
@@ -52,19 +50,12 @@ impl WebPod {
 
     /// Runs `work` in the pod's network namespace, where the sockets that it opens stay.
     pub(super) fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let namespace = std::fs::File::open(format!("/proc/{}/ns/net", self.pid)).unwrap();
-        let entered = move || {
-            nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
-            work()
-        };
-        std::thread::scope(|scope| scope.spawn(entered).join().unwrap())
+        Network::of(self.pid).run(work)
     }
 
     fn run(&self, words: &str) -> Result<String, String> {
-        let mut command = Command::new("nsenter");
-        let output = command.arg(format!("--net=/proc/{}/ns/net", self.pid)).args(words.split(' ')).output().unwrap();
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+        let (program, arguments) = words.split_once(' ').unwrap();
+        output(Network::of(self.pid).command(program).args(arguments.split(' ')))
     }
 
     pub(super) fn ip_command(&self, words: &str) -> String {
@@ -174,7 +165,7 @@ fn a_pod_that_routes_through_another_pod_gets_a_warning() {
 fn start_vpn_server(cluster: &Cluster, host: usize, identity: &std::path::Path) -> Background {
     let host = &cluster.hosts[host];
     run(host.command("ip").args(["address", "add", BEHIND_VPN, "dev", "lo"]));
-    let listener = inside(&host.namespace, || TcpListener::bind((BEHIND_VPN, 80)).unwrap()).join().unwrap();
+    let listener = host.namespace.network().run(|| TcpListener::bind((BEHIND_VPN, 80)).unwrap());
     std::thread::spawn(move || {
         let (mut stream, peer) = listener.accept().unwrap();
         write!(stream, "HTTP/1.0 200 OK\r\n\r\n{}", peer.ip()).unwrap();

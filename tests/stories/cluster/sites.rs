@@ -70,7 +70,7 @@ impl Cluster {
         let machine = &self.hosts[index].namespace;
         ip(&format!("-n {router} link add lan{number} type veth peer name eth0 netns {machine}"));
         ip(&format!("-n {router} link set lan{number} master lan up"));
-        self.hosts[index].bring_up();
+        machine.bring_up(site.address(number));
         ip(&format!("-n {machine} route add default via {}", site.address(1)));
         index
     }

@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sched::{CloneFlags, setns};
+
+use crate::harness::Network;
 
 /// Number of a port; hosts count from 1.
 pub type Port = u32;
@@ -169,11 +170,7 @@ impl Inner {
 
 /// Runs something on a thread of its own inside a network namespace.
 pub fn inside<T: Send + 'static>(namespace: &str, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    let file = File::open(format!("/run/netns/{namespace}")).unwrap();
-    std::thread::spawn(move || {
-        setns(file, CloneFlags::CLONE_NEWNET).unwrap();
-        work()
-    })
+    Network::named(namespace).spawn(work)
 }
 
 nix::ioctl_write_ptr_bad!(tun_set_interface, 0x4004_54ca, libc::ifreq);

@@ -16,12 +16,11 @@ mod reference;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use serde_json::{Value, json};
 
 use crate::assert_eventually;
-use crate::harness::{Server, container_of};
+use crate::harness::{Network, Server, container_of};
 
 /// Where Debian installs the reference plug-ins.
 const REFERENCE: &str = "/usr/lib/cni";
@@ -101,8 +100,7 @@ fn wait_ready(server: &Server, pod: &str) {
 
 /// A command in the network namespace of a pod; its output.
 fn in_pod(uid: &str, command: &[&str]) -> Result<String, String> {
-    let network = format!("--net=/proc/{}/ns/net", container_of(uid)?);
-    let output = Command::new("nsenter").arg(network).args(command).output().unwrap();
+    let output = Network::of(container_of(uid)?).command(command[0]).args(&command[1..]).output().unwrap();
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     if output.status.success() { Ok(text) } else { Err(text) }
 }

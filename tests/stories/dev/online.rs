@@ -29,12 +29,7 @@ fn serve_client_addresses(listener: TcpListener) {
 
 /// A resolver on the machine's loopback address, for which every name has the address 203.0.113.7.
 fn serve_dns(host: &Host) {
-    let namespace = host.command("true").get_args().next().unwrap().to_str().unwrap().replace("--net=", "");
-    let socket = std::thread::spawn(move || {
-        nix::sched::setns(std::fs::File::open(namespace).unwrap(), nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
-        UdpSocket::bind("127.0.0.53:53").unwrap()
-    });
-    let socket = socket.join().unwrap();
+    let socket = host.namespace.network().run(|| UdpSocket::bind("127.0.0.53:53").unwrap());
     std::thread::spawn(move || {
         let mut query = [0; 512];
         while let Ok((_, client)) = socket.recv_from(&mut query) {
@@ -50,7 +45,7 @@ fn serve_dns(host: &Host) {
 fn neighbour(host: &Host) -> String {
     let listener = host.listen_outside("0.0.0.0:80");
     serve_client_addresses(listener);
-    format!("http://{}2/", host.address.strip_suffix('1').unwrap())
+    format!("http://{}/", host.outside_address)
 }
 
 fn ping_from_lan(host: &Host, address: &str) -> bool {

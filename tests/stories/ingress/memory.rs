@@ -4,14 +4,13 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use nix::sched::{CloneFlags, setns};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::rules::service;
 use super::{HOST, proxies, proxy_other_than};
 use crate::assert_eventually;
-use crate::harness::Server;
+use crate::harness::{Network, Server};
 
 const LIMIT: usize = 128 << 20;
 /// The buffers of this many streams are far larger than [`LIMIT`].
@@ -96,7 +95,6 @@ fn idle_streams_give_their_buffers_back_and_the_excess_is_refused() {
     set_memory_limit(pid);
 
     let visitors = || {
-        setns(std::fs::File::open(format!("/proc/{pid}/ns/net")).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
         let exchange = |upload| Stream::open(proxy, &backends, "", upload, "200 OK\r\nContent-Length: 1000000000");
         let upgrade = "Connection: Upgrade\r\nUpgrade: websocket";
         let socket =
@@ -132,7 +130,6 @@ fn idle_streams_give_their_buffers_back_and_the_excess_is_refused() {
         drop(stalled);
         assert_eventually!(90, "the proxy accepts again", exchange(0).ok_or(String::new()));
     };
-    // Only this thread enters the machine's network namespace.
-    std::thread::scope(|scope| scope.spawn(visitors).join()).unwrap();
+    Network::of(pid).run(visitors);
     assert_eq!(proxies(&server.data_dir()), [pid]);
 }

@@ -5,7 +5,7 @@ mod external_names;
 mod gateway;
 mod keys;
 mod memory;
-mod nodes;
+pub mod nodes;
 mod process;
 mod rules;
 mod tls_options;
@@ -20,6 +20,7 @@ use std::thread::JoinHandle;
 use coracle_common::instance::Instance;
 
 use crate::assert_eventually;
+pub use crate::harness::output;
 
 /// The host name of [`SHOP`].
 pub const HOST: &str = "shop.example.com";
@@ -58,13 +59,6 @@ spec:
 pub fn via(mut curl: Command, address: &str) -> Command {
     curl.args(["-sS", "--fail", "--noproxy", "*", "--max-time", "20", "--connect-to", &format!("::{address}:")]);
     curl
-}
-
-/// The standard output of a command, or its standard error if it failed.
-pub fn output(command: &mut Command) -> Result<String, String> {
-    let output = command.output().unwrap();
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
 /// The text of the feed that a command prints, up to the first commit. The feed itself never ends.

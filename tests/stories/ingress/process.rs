@@ -56,7 +56,7 @@ fn the_proxy_is_confined_and_exists_only_while_there_are_routes() {
     by_balancer(via(server.host.command("curl"), "127.0.0.1")).unwrap();
     by_balancer(via(server.host.outside("curl"), &server.host.address)).unwrap_err();
     get(&server, &[]).unwrap();
-    let client = format!("{}2", server.host.address.trim_end_matches('1'));
+    let client = server.host.outside_address.clone();
     wait_for(&client, || Ok(std::fs::read_to_string(&log).unwrap()));
 
     server.kubectl(&["delete", "ingress", "shop"]);

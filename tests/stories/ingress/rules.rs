@@ -114,7 +114,7 @@ pub(super) fn expect(server: &Server, cases: &[(&str, &str)]) {
 #[test]
 fn ingresses_route_as_documented_and_keep_their_protections() {
     let server = Server::start(&[]);
-    let outside = server.host.address.trim_end_matches('1').to_owned() + "2";
+    let outside = server.host.outside_address.clone();
     let mut items = vec![json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "other"}})];
     for name in ["one", "two", "rest", "auth", "other/guest"] {
         let listener = server.host.listen_outside(&format!("{outside}:0"));

@@ -19,7 +19,7 @@ fn to(rule: &str, service: &str) -> Value {
 #[test]
 fn ingress_routes_serve_requests_and_connections_unless_they_are_dormant() {
     let server = Server::start(&[]);
-    let outside = server.host.address.trim_end_matches('1').to_owned() + "2";
+    let outside = server.host.outside_address.clone();
     let mut items = Vec::new();
     for name in ["one", "two", "greeter"] {
         let listener = server.host.listen_outside(&format!("{outside}:0"));

@@ -4,7 +4,6 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 
-use nix::sched::{CloneFlags, setns};
 use parking_lot::Mutex;
 
 use crate::harness::{Server, run};
@@ -36,10 +35,8 @@ impl Link {
         run(server.host.command("sh").args(["-ec", limit]));
         let listener = server.host.listen_inside("127.0.0.1:0");
         let link = Link { url: format!("http://{}", listener.local_addr().unwrap()), state: Arc::default() };
-        let namespace = std::fs::File::open(format!("/proc/{}/ns/net", server.pid())).unwrap();
         let state = link.state.clone();
-        std::thread::spawn(move || {
-            setns(namespace, CloneFlags::CLONE_NEWNET).unwrap();
+        server.namespace.network().spawn(move || {
             for client in listener.incoming().flatten() {
                 let state = state.clone();
                 std::thread::spawn(move || relay(client, &state));

@@ -52,7 +52,7 @@ fn one_flag_records_who_did_what_and_keeps_secrets_out() {
     assert!(answer.contains(" 401") && answer.contains("audit-id: the-stranger"), "{answer}");
     let unknown = find(&server, "the stranger", |event| event["auditID"] == "the-stranger");
     assert_eq!(unknown["responseStatus"]["code"], 401);
-    assert_eq!(unknown["sourceIPs"][0], server.host.address.trim_end_matches('1').to_owned() + "2");
+    assert_eq!(unknown["sourceIPs"][0], server.host.outside_address);
 
     // What the server does itself is recorded like anybody's.
     find(&server, "the server's own writes", |event| event["user"]["username"] == "system:apiserver");

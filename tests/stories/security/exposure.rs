@@ -143,7 +143,7 @@ fn serve(listener: TcpListener, head: String) -> Receiver<String> {
 #[test]
 fn only_a_registry_on_the_node_leads_to_the_nodes_own_address() {
     let (host, dir) = (Host::new(), tempfile::tempdir().unwrap());
-    let (own, other) = (&host.address, format!("{}2", host.address.strip_suffix('1').unwrap()));
+    let (own, other) = (&host.address, host.outside_address.clone());
     let service = serve(host.listen_inside(&format!("{own}:5000")), "404 Not Found".to_owned());
     let redirect = format!("307 Temporary Redirect\r\nLocation: http://{own}:5000/private");
     let challenge = format!("401 Unauthorized\r\nWWW-Authenticate: Bearer realm=\"http://{own}:5000/token\"");

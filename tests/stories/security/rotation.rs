@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::assert_eventually;
 use crate::cluster::agents::node_is;
 use crate::cluster::hosts::{Cluster, Role};
-use crate::harness::{Server, binary, run};
+use crate::harness::{Server, binary, output, run};
 
 const TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 
@@ -34,9 +34,7 @@ fn by_token(server: &Server, ca: &Path, token: &str) -> Result<String, String> {
     let mut command = server.host.command("curl");
     command.args(["-sS", "-o", "/dev/null", "-w", "%{http_code}", "--max-time", "60", "--cacert"]).arg(ca);
     command.args(["-H", &format!("Authorization: Bearer {token}"), "https://127.0.0.1:6443/api"]);
-    let output = command.output().unwrap();
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    output(&mut command)
 }
 
 /// What the certificate of a kubeconfig is worth to a client that trusts anybody.

@@ -55,7 +55,7 @@ pub enum Failure {
     Unknown(String),
 }
 
-/// A client of one server at a time. Must run inside the namespace of a host (`switch::inside`).
+/// A client of one server at a time. Must run inside the namespace of a host.
 pub struct Client {
     credential: Credential,
     server: SocketAddr,
