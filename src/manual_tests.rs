@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `pages` | reads the Markdown pages and the source files |
 //! | `shell` | splits the shell code of a page into commands |
-//! | `links` | links and anchors resolve, the index is complete, and the guide stays short |
+//! | `links` | links and anchors resolve, the index is complete, and the manual stays short |
 //! | `usage` | the commands, flags, configuration keys and variables of the guide exist |
 //! | `findings` | every code of a finding is raised and has a meaning and a fix |
 //! | `switches` | every `defaults.coracle.io` switch is described |

@@ -8,6 +8,9 @@ use super::pages::{self, Page};
 
 const GUIDE_PAGES_MAX: usize = 25;
 const GUIDE_WORDS_MAX: usize = 25_000;
+const MANUAL_WORDS_MAX: usize = 65_000;
+/// These grow with the commands and the findings, and nobody reads them from start to end.
+const LISTS: [&str; 2] = ["docs/reference.md", "docs/findings.md"];
 
 /// The relative targets of the links and images of a page.
 fn links(page: &Page) -> Vec<String> {
@@ -94,12 +97,24 @@ fn the_index_lists_every_page() {
     assert_none(&missing.map(|path| format!("README.md does not list {path}")).collect::<Vec<_>>());
 }
 
+fn count_words(pages: &[Page]) -> usize {
+    pages.iter().map(|page| pages::read(&page.path).split_whitespace().count()).sum()
+}
+
 #[test]
 fn the_guide_stays_short() {
     let guide = pages::below("docs/guide");
-    let words: usize = guide.iter().map(|page| pages::read(&page.path).split_whitespace().count()).sum();
+    let words = count_words(&guide);
     assert!(guide.len() <= GUIDE_PAGES_MAX, "the guide has {} pages; merge some", guide.len());
     assert!(words <= GUIDE_WORDS_MAX, "the guide has {words} words; move rules and edge cases to the reference");
+}
+
+#[test]
+fn the_manual_stays_short() {
+    let mut manual = pages::below("docs");
+    manual.retain(|page| !LISTS.iter().any(|list| page.path == Path::new(list)));
+    let words = count_words(&manual);
+    assert!(words <= MANUAL_WORDS_MAX, "docs/ has {words} words; move constants and their reasons to the code");
 }
 
 #[test]
