@@ -37,15 +37,15 @@ async function open(browser, url, options) {
   return page;
 }
 
-/** Retries an assertion until it holds. */
-async function eventually(assertion) {
-  for (const deadline = Date.now() + TIMEOUT; ; ) {
+/** Retries an assertion until it holds or the time `deadline` has passed. */
+async function eventually(assertion, deadline = Date.now() + TIMEOUT, interval = 200) {
+  for (;;) {
     try {
       return await assertion();
     } catch (error) {
       if (Date.now() > deadline) throw error;
     }
-    await new Promise((resolve) => setTimeout(resolve, 200));
+    await new Promise((resolve) => setTimeout(resolve, interval));
   }
 }
 

@@ -1,24 +1,14 @@
 // The namespace of one situation.
 
 const assert = require("node:assert/strict");
-const { setTimeout: sleep } = require("node:timers/promises");
+const { eventually } = require("../dashboard/browser.cjs");
 const { apply, kubectl } = require("../dashboard/cluster.cjs");
 const { NAMESPACE } = require("./objects.cjs");
 
 const STEP_SECONDS = 180;
 const POLL_INTERVAL = 2000;
 
-/** Retries an assertion until it holds or the time `deadline` has passed. */
-async function until(deadline, assertion) {
-  for (;;) {
-    try {
-      return await assertion();
-    } catch (error) {
-      if (Date.now() > deadline) throw error;
-    }
-    await sleep(POLL_INTERVAL);
-  }
-}
+const until = (deadline, assertion) => eventually(assertion, deadline, POLL_INTERVAL);
 
 class Namespace {
   constructor(name) {

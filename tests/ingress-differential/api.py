@@ -2,25 +2,16 @@
 
 import json
 import ssl
-from base64 import b64decode
 from collections.abc import Iterable
 from contextlib import closing
 from http.client import HTTPSConnection
-from pathlib import Path
 from urllib.parse import quote
 
-import yaml
 from model import PROXIES, Object
 
 
 class Api:
-    def __init__(self, kubeconfig: Path) -> None:
-        configuration = yaml.safe_load(kubeconfig.read_text())
-        cluster, user = configuration["clusters"][0]["cluster"], configuration["users"][0]["user"]
-        identity = kubeconfig.with_name("admin.pem")
-        identity.write_bytes(b64decode(user["client-certificate-data"]) + b64decode(user["client-key-data"]))
-        context = ssl.create_default_context(cadata=b64decode(cluster["certificate-authority-data"]).decode())
-        context.load_cert_chain(identity)
+    def __init__(self, context: ssl.SSLContext) -> None:
         self.connection = HTTPSConnection(PROXIES["coracle"], 6443, context=context, timeout=120)
 
     def apply(self, items: Iterable[Object]) -> dict[str, str]:

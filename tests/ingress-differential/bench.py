@@ -1,6 +1,5 @@
 """The cluster, the references and the mock servers. All but the cluster run in the network namespace of its bridge."""
 
-import ctypes
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -10,9 +9,10 @@ import ingress_nginx
 import objects
 from api import Api, path_of
 from client import observe
+from hosts import Hosts, background, eventually, run
 from mocks import Mocks
 from model import BACKEND, CLIENT, NAMESPACE, NETWORK, PROXIES, SERVERS, STRANGER, Case, Object, get
-from proxies import cluster_in, daemon, nginx, output, wait_for
+from proxies import nginx
 
 # What k3s's chart passes, except for the published Service: only Coracle writes statuses here.
 K3S_FLAGS = [
@@ -27,13 +27,13 @@ class Bench:
     def __init__(self, directory: Path, stack: ExitStack, verbose: bool) -> None:
         self.directory, self.verbose, self.markers = directory, verbose, 0
         (directory / "cluster").mkdir(mode=0o700)
-        cluster = stack.enter_context(cluster_in(directory / "cluster", NETWORK))
-        enter_network(cluster.bridge[1].removeprefix("--net="))
+        cluster = stack.enter_context(Hosts(directory / "cluster", NETWORK=NETWORK).running(1, 0))
+        cluster.enter_network("bridge")
         for address in [PROXIES["traefik"], PROXIES["nginx"], CLIENT, STRANGER]:
-            output("ip", "address", "add", f"{address}/24", "dev", "br0")
+            run("ip", "address", "add", f"{address}/24", "dev", "br0")
         objects.issue_certificates(directory)
-        self.kubeconfig = cluster.directory / "kubeconfig"
-        self.api, self.mocks = Api(self.kubeconfig), Mocks(directory)
+        self.kubeconfig = cluster.folder / "kubeconfig"
+        self.api, self.mocks = Api(cluster.administrator()), Mocks(directory)
         self.shared = list(objects.shared(directory))
         self.api.require([*namespaces_of(self.shared), *self.shared])
 
@@ -55,7 +55,7 @@ class Bench:
             command = nginx(self.directory, "nginx", text + ("" if self.verbose else "error_log stderr emerg;"))
         else:
             command = self.traefik(cases[0].traefik_flags)
-        with daemon(command):
+        with background(command):
             self.await_markers(reference, markers)
             yield refused
         self.api.delete(reversed(accepted))
@@ -75,7 +75,7 @@ class Bench:
             seen = (observe(self.mocks, proxy, get(host=host, tls=tls), "CASE") for tls in [False, True])
             return any(each.get("backend.server") == "marker" for each in seen)
 
-        wait_for(f"{proxy} to serve {' and '.join(markers)}", lambda: all(map(is_served, markers)))
+        eventually(f"{proxy} serves {' and '.join(markers)}", lambda: all(map(is_served, markers)))
 
     def traefik(self, flags: list[str]) -> list[str]:
         """Runs with a hosts file of its own, in place of the cluster's DNS."""
@@ -90,10 +90,3 @@ class Bench:
 
 def namespaces_of(items: list[Object]) -> list[Object]:
     return [objects.resource("Namespace", name) for name in {item["metadata"]["namespace"] for item in items}]
-
-
-def enter_network(path: str) -> None:
-    """Threads and processes that start afterwards inherit the namespace, which has no uplink."""
-    with open(path) as namespace:
-        if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
-            raise OSError(ctypes.get_errno(), f"failed to enter {path}")

@@ -4,7 +4,6 @@ import gzip
 import socket
 import ssl
 import subprocess
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -12,6 +11,7 @@ from io import BytesIO
 from pathlib import Path
 
 import wire
+from hosts import eventually
 from mocks import Mocks
 from model import PROXIES, Observation, Request
 
@@ -36,9 +36,9 @@ def observe(mocks: Mocks, proxy: str, request: Request, label: str) -> Observati
             outcomes = {f"{result['status']} {result.get('header.served-by', 'proxy')}" for result in results}
         return {"client.status": ", ".join(sorted(outcomes))} | ({"backend.server": "any"} if "backend.server" in seen else {})
     result = send(PROXIES[proxy], request, mocks.directory)
-    deadline = time.monotonic() + MIRROR_TIMEOUT
-    while request.mirrored and "mirror.server" not in seen and time.monotonic() < deadline:
-        time.sleep(0.02)
+    if request.mirrored:
+        with suppress(TimeoutError):
+            eventually("the mirror receives the request", lambda: "mirror.server" in seen, MIRROR_TIMEOUT, interval=0.02)
     return {key: value.replace(label, "CASE") for key, value in (seen | {f"client.{key}": result[key] for key in result}).items()}
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from hosts import run
 from model import BACKEND, HOST, NAMESPACE, SERVERS, Object
-from proxies import output
 
 PREFIXES = {"traefik": "traefik.ingress.kubernetes.io/", "nginx": "nginx.ingress.kubernetes.io/"}
 VERSIONS = {"Ingress": "networking.k8s.io/v1", "EndpointSlice": "discovery.k8s.io/v1", "HelmChartConfig": "helm.cattle.io/v1",
@@ -97,7 +97,7 @@ def issue_certificates(directory: Path) -> None:
         # Python verifies strictly, and so requires this extension of an authority.
         usage = ["-addext", "keyUsage=critical,digitalSignature,keyCertSign"] if name == "ca" else []
         subject = f"/C=DE/O=Shop, Inc./CN={name}/emailAddress=a@b.test"
-        output("openssl", "req", "-x509", *key, *issuer, *usage, "-subj", subject, "-addext", f"subjectAltName=DNS:{host}", cwd=directory)
+        run("openssl", "req", "-x509", *key, *issuer, *usage, "-subj", subject, "-addext", f"subjectAltName=DNS:{host}", cwd=directory)
 
 
 def shared(directory: Path) -> Iterator[Object]:
@@ -112,4 +112,4 @@ def shared(directory: Path) -> Iterator[Object]:
     yield secret("ca", authority)
     yield secret("tls-ca", {"tls.ca": authority["ca.crt"]})
     yield resource("ConfigMap", "ca", data=authority)
-    yield secret("users", {"auth": f"jane:{PASSWORD_HASH}\njoe:{output('openssl', 'passwd', '-apr1', 'a:b')}"})
+    yield secret("users", {"auth": f"jane:{PASSWORD_HASH}\njoe:{run('openssl', 'passwd', '-apr1', 'a:b')}\n"})

@@ -10,13 +10,7 @@ expect() { # output command...
 	output=$("${@:2}") || fail "exit code $?: ${*:2}" "$output"
 	[ "$output" = "$1" ] || fail "${*:2}" "expected: $1" "got:      $output"
 }
-eventually() { # output command...
-	local end=$((SECONDS + TIMEOUT))
-	until [ "$("${@:2}" 2>/dev/null)" = "$1" ]; do
-		[ $SECONDS -lt $end ] || { expect "$@"; return; }
-		sleep 1
-	done
-}
+eventually() { poll_interval=1 await $TIMEOUT expect "$@"; } # output command...
 refused() { # part of the error, command...
 	local output
 	if output=$("${@:2}" 2>&1); then fail "succeeded: ${*:2}"; fi
@@ -33,20 +27,21 @@ namespace() { # Pod Security profile
 	eventually serviceaccount/default kubectl get serviceaccount default --output name
 	[ "$1" != restricted ] || refused 'violates PodSecurity "restricted' kubectl run unconfined --image registry.test/debian:1 --dry-run=server
 }
+# Sets $problems to the containers that have failed. It succeeds if there are some, or if that many pods are ready or have succeeded.
+has_settled() {
+	local pods
+	pods=$(kubectl get pods --output json) || return
+	problems=$(jq -c '.items[].status | (.initContainerStatuses[]?, .containerStatuses[]?) | select(.restartCount > 0
+		or (.state.terminated.exitCode // 0) != 0 or (.state.waiting.reason // "" | test("Err|BackOff|Invalid")))
+		| {name, state, lastState}' <<<"$pods")
+	[ -n "$problems" ] || [ "$(jq '[.items[].status | select(.phase == "Succeeded" or any(.conditions[]?; .type == "Ready" and .status == "True"))]
+		| length' <<<"$pods")" = "$1" ]
+}
 # Waits until the namespace has that many pods, all ready or succeeded. The first failure of a container fails the check.
 ready() {
-	local end=$((SECONDS + TIMEOUT)) pods problems
-	while :; do
-		pods=$(kubectl get pods --output json)
-		problems=$(jq -c '.items[].status | (.initContainerStatuses[]?, .containerStatuses[]?) | select(.restartCount > 0
-			or (.state.terminated.exitCode // 0) != 0 or (.state.waiting.reason // "" | test("Err|BackOff|Invalid")))
-			| {name, state, lastState}' <<<"$pods")
-		[ -z "$problems" ] || fail "$problems"
-		[ "$(jq '[.items[].status | select(.phase == "Succeeded" or any(.conditions[]?; .type == "Ready" and .status == "True"))]
-			| length' <<<"$pods")" != "$1" ] || return 0
-		[ $SECONDS -lt $end ] || fail "not $1 ready pods within $TIMEOUT s"
-		sleep 1
-	done
+	local problems
+	poll_interval=1 await $TIMEOUT has_settled "$1" || fail "not $1 ready pods within $TIMEOUT s"
+	[ -z "$problems" ] || fail "$problems"
 }
 deploy() { kubectl create --filename "$here/$check/manifest.yaml"; ready "${1:-1}"; } # [pods]
 

@@ -1,6 +1,6 @@
 """The blobs in a server's data directory."""
 
-from harness import eventually
+from hosts import eventually
 from images import file_digest
 
 

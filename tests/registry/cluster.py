@@ -1,15 +1,13 @@
 """A cluster of tests/hosts, seen from a laptop on its network."""
 
-import base64
-import ctypes
 import http.client
 import json
 import os
 import socket
-import ssl
 from contextlib import contextmanager
 
-from harness import DEADLINE, TESTS, Unavailable, assert_equal, attempt, background, eventually, run, uninterrupted
+from harness import assert_equal
+from hosts import DEADLINE, Hosts, Unavailable, attempt, background, eventually, run
 from images import INDEX, MANIFEST
 
 DOMAIN = "cluster.coracle.local"
@@ -18,12 +16,6 @@ NETWORK = "10.81.0"
 
 def coracle_binary():
     return os.environ["CORACLE_BIN"]
-
-
-def enter_network(namespace):
-    """Moves this thread, and the threads and processes that it starts later."""
-    if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
-        raise OSError(ctypes.get_errno(), f"failed to enter {namespace.name}")
 
 
 def is_listening(host, port):
@@ -42,35 +34,19 @@ def skopeo_push(image, destination, *flags):
 
 @contextmanager
 def hosts(folder, servers, agents, *flags, site=""):
-    """Yields a Cluster. Meanwhile this process is in the network namespace of the hosts' bridge."""
-    cluster = Cluster(folder, [f"s{number + 1}" for number in range(servers)])
-    with open("/proc/self/ns/net") as outside:
-        try:
-            cluster.hosts("up", servers, agents, *flags, env={"SITE": site})
-            with open("/run/netns/" + cluster.hosts("netns", "s1").removesuffix("-s1")) as bridge:
-                enter_network(bridge)
-            cluster.read_credentials()
-            yield cluster
-        except Exception:
-            cluster.print_logs()
-            raise
-        finally:
-            enter_network(outside)
-            with uninterrupted():
-                cluster.hosts("down", start_new_session=True)
+    """Yields a Cluster. From then on, this process is in the network namespace of the hosts' bridge."""
+    cluster = Cluster(folder, [f"s{number + 1}" for number in range(servers)], site)
+    with cluster.running(servers, agents, *flags):
+        cluster.enter_network("bridge")
+        cluster.read_credentials()
+        yield cluster
 
 
-class Cluster:
-    def __init__(self, folder, servers):
-        self.folder = folder
+class Cluster(Hosts):
+    def __init__(self, folder, servers, site):
+        super().__init__(folder, SITE=site)
         self.servers = servers
         self.tls = None
-
-    def hosts(self, verb, *arguments, **options):
-        return run(TESTS / "hosts", verb, self.folder, *arguments, **options)
-
-    def data(self, host):
-        return self.folder / host / "data"
 
     def kubeconfig(self, server="s1"):
         return self.folder / f"{server}.kubeconfig"
@@ -80,18 +56,7 @@ class Cluster:
         for server in self.servers:
             self.kubeconfig(server).touch(0o600)
             self.kubeconfig(server).write_text(text.replace(address_of("s1"), address_of(server)))
-        config = json.loads(run("kubectl", "--kubeconfig", self.kubeconfig(), "config", "view", "--raw", "--output=json"))
-        user = config["users"][0]["user"]
-        identity = self.folder / "identity.pem"
-        identity.write_bytes(base64.b64decode(user["client-certificate-data"]) + base64.b64decode(user["client-key-data"]))
-        authority = base64.b64decode(config["clusters"][0]["cluster"]["certificate-authority-data"])
-        self.tls = ssl.create_default_context(cadata=authority.decode())
-        self.tls.load_cert_chain(identity)
-
-    def print_logs(self):
-        for log in sorted([*self.folder.glob("*/log"), *self.folder.glob("*.log")]):
-            lines = [line for line in log.read_text(errors="replace").splitlines() if " INFO " not in line]
-            print(f"-- {log.relative_to(self.folder)}", *(line[:300] for line in lines[-6:]), sep="\n")
+        self.tls = self.administrator()
 
     def request(self, server, method, path, body=None):
         """Returns the status and the body. It raises Unavailable if the server is down, overloaded or without a leader."""
@@ -198,7 +163,8 @@ class Cluster:
     def serve(self, namespace, *flags, server="s1", port=5000):
         """Yields the process of the registry on localhost."""
         log = self.folder / f"serve-{port}.log"
-        with background(self.images_command(namespace, "serve", "--port", port, *flags, server=server), log) as process:
+        command = self.images_command(namespace, "serve", "--port", port, *flags, server=server)
+        with log.open("a") as output, background(command, output) as process:
             eventually("the registry listens", lambda: process.poll() is not None or is_listening("127.0.0.1", port))
             assert process.poll() is None, f"`coracle images serve` has ended: {log.read_text()}"
             yield process

@@ -10,7 +10,8 @@ import tarfile
 from functools import cache
 from pathlib import Path
 
-from harness import MIB, run
+from harness import MIB
+from hosts import run
 
 OCI = "application/vnd.oci.image"
 MANIFEST = f"{OCI}.manifest.v1+json"

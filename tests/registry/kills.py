@@ -14,7 +14,8 @@ from dataclasses import dataclass
 
 import blobs
 from cluster import DOMAIN, hosts, skopeo_push
-from harness import MIB, POLL_INTERVAL, Unavailable, assert_equal, attempt, eventually, setting
+from harness import MIB, assert_equal, setting
+from hosts import POLL_INTERVAL, Unavailable, attempt, eventually
 from images import Image, digest_of
 
 NAMESPACE = "kills"

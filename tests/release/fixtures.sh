@@ -3,20 +3,24 @@
 
 KUBECTL_DIGEST=sha256:$(printf '%064d' 0)
 
+install_release_tools() {
+	install_packages binutils busybox-static openssl
+	install_kubectl
+	"$checkout/.ci/releasing/tools" >/dev/null
+	(cd "$checkout" && cargo fetch --quiet --locked)
+}
+
 # Writes a key, the binaries, and a repository with the files of the checkout as they are now.
 prepare_releases() {
 	[ ! -d "$dir/source" ] || return 0
 	[ "$(uname -m)" = x86_64 ] || fail "releases are made on amd64"
-	install_packages binutils busybox-static openssl
-	install_kubectl
-	"$checkout/.ci/releasing/tools" >/dev/null
+	install_release_tools
 	mkdir "$dir/source" "$dir/programs"
 	git -C "$checkout" ls-files -z --cached --others --exclude-standard |
 		tar -C "$checkout" --null --files-from=- --ignore-failed-read -c | tar -C "$dir/source" -x
 	git -C "$dir/source" init -q
 	git -C "$dir/source" add --all
 	git -C "$dir/source" -c user.name=Test -c user.email=test@example.com commit -qm release
-	(cd "$dir/source" && cargo fetch --quiet --locked)
 	openssl ecparam -name prime256v1 -genkey -noout -out "$dir/release.key"
 	strip -o "$dir/programs/coracle-linux-amd64" "$bin"
 	cp "$(command -v kubectl)" "$dir/programs/kubectl-linux-amd64"

@@ -1,22 +1,16 @@
 """One server with its node and ingress proxy, in a network namespace that reaches nothing else, and a bystander's site on it."""
-import base64
 import contextlib
-import ctypes
 import http.client
 import json
 import os
 import select
-import ssl
-import subprocess
 from pathlib import Path
 
 import meter
-import yaml
+from hosts import DEADLINE, TESTS, Hosts, run
 from meter import Fault, wait_for
 
-TESTS = Path(__file__).resolve().parents[2]
 NETWORK = "10.81.0"
-CLONE_NEWNET = 0x40000000
 DISCOVERY = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
 
 
@@ -26,37 +20,25 @@ class Refusal(Fault):
         self.code = code
 
 
-def run(*command, **options):
-    result = subprocess.run(command, capture_output=True, text=True, **options)
-    if result.returncode:
-        raise SystemExit(f"{' '.join(map(str, command))} failed: {result.stderr}")
-    return result.stdout
-
-
-class Cluster:
+class Cluster(Hosts):
     def __init__(self, folder):
-        self.folder, self.processes, self.kinds = Path(folder), {}, {}
+        super().__init__(folder, NETWORK=NETWORK)
+        self.processes, self.kinds = {}, {}
         self.definitions = run(TESTS / "gateway-conformance/definitions")
         key = self.folder / "site.key"
         certificate = run("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes",
                           "-keyout", key, "-subj", "/CN=site", "-addext", "subjectAltName=DNS:*.test")
-        self.words = {"CERTIFICATE": certificate, "PRIVATE_KEY": key.read_text()}
-
-    def hosts(self, verb, *arguments):
-        return run(TESTS / "hosts", verb, self.folder, *arguments, env=os.environ | {"NETWORK": NETWORK}).strip()
+        self.words = {"CERTIFICATE": f"{certificate}\n", "PRIVATE_KEY": key.read_text()}
 
     def start(self):
         """Moves the calling thread into the server's network namespace."""
         self.hosts("up", "1", "0")
         self.processes = {"server": self.server_pid()}
-        with open(f"/run/netns/{self.hosts('netns', 's1')}") as namespace:
-            if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
-                raise SystemExit(f"setns: {os.strerror(ctypes.get_errno())}")
-        self.connect()
+        self.enter_network("s1")
+        self.api = http.client.HTTPSConnection(f"{NETWORK}.1", 6443, context=self.administrator(), timeout=DEADLINE)
         self.kinds = {}
-        kubectl = "kubectl", "--kubeconfig", self.folder / "kubeconfig", "--cache-dir", self.folder / "cache"
-        run(*kubectl, "create", "--validate=false", "-f", "-", input=self.definitions)
-        run(*kubectl, "create", "--validate=false", "-f", Path(__file__).with_name("bystander.yaml"))
+        self.kubectl("create", "--validate=false", "-f", "-", input=self.definitions)
+        self.kubectl("create", "--validate=false", "-f", Path(__file__).with_name("bystander.yaml"))
         wait_for("the Gateway API", lambda: self.discover() >= self.definitions.count("CustomResourceDefinition"))
         self.serve_bystander("start")
         self.processes["proxy"] = wait_for("the proxy's process", find_proxy)
@@ -64,7 +46,7 @@ class Cluster:
 
     def server_pid(self):
         with contextlib.suppress(FileNotFoundError, ValueError):
-            return int((self.folder / "s1/data/server/coracle.pid").read_text())
+            return self.pid("s1")
 
     def begin_restart(self):
         """Returns as soon as the new server has a process, so that its start can be measured."""
@@ -96,16 +78,6 @@ class Cluster:
         meter.kill(self.processes)
         self.processes = {}
         self.hosts("down")
-
-    def connect(self):
-        config = yaml.safe_load((self.folder / "kubeconfig").read_text())
-        fields = config["clusters"][0]["cluster"] | config["users"][0]["user"]
-        pem = {name: base64.b64decode(value).decode() for name, value in fields.items() if name.endswith("-data")}
-        (self.folder / "admin.pem").write_text(pem["client-certificate-data"] + pem["client-key-data"])
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.load_verify_locations(cadata=pem["certificate-authority-data"])
-        context.load_cert_chain(self.folder / "admin.pem")
-        self.api = http.client.HTTPSConnection(f"{NETWORK}.1", 6443, context=context, timeout=meter.TIMEOUT)
 
     def discover(self):
         """Reads the kinds that can be created. Returns how many belong to the Gateway API."""
@@ -147,7 +119,7 @@ class Cluster:
 
     def visit(self, host, path="/", headers=None):
         """The status of a request through the proxy; 0 without a response."""
-        with contextlib.closing(http.client.HTTPConnection(f"{NETWORK}.1", 80, timeout=meter.TIMEOUT)) as connection:
+        with contextlib.closing(http.client.HTTPConnection(f"{NETWORK}.1", 80, timeout=DEADLINE)) as connection:
             try:
                 connection.request("GET", path, headers={"Host": host, **(headers or {})})
                 return connection.getresponse().status

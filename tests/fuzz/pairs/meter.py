@@ -3,14 +3,13 @@ import contextlib
 import os
 import signal
 import threading
-import time
 from pathlib import Path
+
+from hosts import eventually
 
 POLL_INTERVAL = 0.05
 # Idle is this many polls in a row in which no thread is runnable or waits for the disk, which also holds on a loaded machine.
 IDLE_POLLS = 4
-# Only detects a hang.
-TIMEOUT = 180
 
 
 class Fault(Exception):
@@ -18,12 +17,7 @@ class Fault(Exception):
 
 
 def wait_for(what, condition):
-    deadline = time.monotonic() + TIMEOUT
-    while not (result := condition()):
-        if time.monotonic() > deadline:
-            raise Fault(f"timed out waiting for {what}")
-        time.sleep(POLL_INTERVAL)
-    return result
+    return eventually(what, condition, interval=POLL_INTERVAL)
 
 
 def stat(folder):

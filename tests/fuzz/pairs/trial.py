@@ -3,9 +3,9 @@ import contextlib
 import itertools
 import json
 import random
-import time
 
 from cluster import Refusal
+from hosts import eventually
 from meter import POLL_INTERVAL, Fault, Meter, settle, usage, wait_for
 from scene import PATTERNS, kind_of
 
@@ -80,9 +80,8 @@ class Trial:
 
     def wait_for_container(self):
         if self.scene.objects.get("Pod", {}).get("spec", {}).get("nodeName") == "s1":
-            deadline = time.monotonic() + START_TIMEOUT
-            while time.monotonic() < deadline and not self.has_effect():
-                time.sleep(2 * POLL_INTERVAL)
+            with contextlib.suppress(TimeoutError):
+                eventually("the container", self.has_effect, START_TIMEOUT, 2 * POLL_INTERVAL)
 
     def has_effect(self):
         (kind, expected), = self.scene.effect.items()
