@@ -2,7 +2,7 @@
 //
 //	load -dir DIR soak MINUTES   churn of objects, watches, exec, logs, images and leaders; fails when a process keeps growing
 //	load -dir DIR scale NODES    hollow nodes with 30 pods each: latencies, scheduling rate, memory, loss of the leader
-//	load -dir DIR rollouts MINUTES   Deployments that come, change and go
+//	load -dir DIR churn ROUNDS   the activities of soak, counted instead of timed
 //	load -dir DIR kill-leader PID    a step of scale
 package main
 
@@ -24,10 +24,10 @@ var (
 func main() {
 	log.SetFlags(0)
 	flag.Parse()
-	run := map[string]func(int){"soak": soak, "scale": scale, "rollouts": rollouts, "kill-leader": killLeader}[flag.Arg(0)]
+	run := map[string]func(int){"soak": soak, "scale": scale, "churn": churn, "kill-leader": killLeader}[flag.Arg(0)]
 	n, err := strconv.Atoi(flag.Arg(1))
 	if run == nil || err != nil || n < 1 {
-		log.Fatal("usage: load -dir DIR -coracle BINARY soak MINUTES | rollouts MINUTES | scale NODES")
+		log.Fatal("usage: load -dir DIR -coracle BINARY soak MINUTES | churn ROUNDS | scale NODES")
 	}
 	run(n)
 }

@@ -49,12 +49,33 @@ type activity struct {
 func (a *activity) repeat(c *client) {
 	for n := 0; ; n++ {
 		time.Sleep(a.pause)
-		if err := a.round(c, n); err == nil {
-			a.done.Add(1)
-		} else if a.failed.Add(1) <= 3 {
-			log.Printf("%s: %v", a.name, err)
-		}
+		a.once(c, n)
 	}
+}
+
+func (a *activity) once(c *client, n int) {
+	if err := a.round(c, n); err == nil {
+		a.done.Add(1)
+	} else if a.failed.Add(1) <= 3 {
+		log.Printf("%s: %v", a.name, err)
+	}
+}
+
+// verdicts counts the checks that have passed and failed.
+type verdicts map[bool]int
+
+func (v verdicts) add(ok bool, format string, values ...any) {
+	v[ok]++
+	fmt.Printf(map[bool]string{true: "ok ", false: "FAILED "}[ok]+format+"\n", values...)
+}
+
+func (v verdicts) addActivity(a *activity) {
+	v.add(a.done.Load() > a.failed.Load(), "%s: %d rounds, %d errors", a.name, a.done.Load(), a.failed.Load())
+}
+
+func (v verdicts) exit() {
+	fmt.Printf("%d passed, %d failed\n", v[true], v[false])
+	os.Exit(v[false])
 }
 
 func soak(minutes int) {
@@ -80,23 +101,18 @@ func soak(minutes int) {
 		}
 	}
 	printGauges(fmt.Sprintf("median of minute %d", minutes), all, last)
-	results := map[bool]int{}
-	report := func(ok bool, format string, values ...any) {
-		results[ok]++
-		fmt.Printf(map[bool]string{true: "ok ", false: "FAILED "}[ok]+format+"\n", values...)
-	}
+	results := verdicts{}
 	for _, a := range activities {
-		report(a.done.Load() > a.failed.Load(), "%s: %d rounds, %d errors", a.name, a.done.Load(), a.failed.Load())
+		results.addActivity(a)
 	}
 	for g, gauge := range gauges {
 		growth, allowed := math.Inf(-1), math.Min(gauge.slope*float64(minutes-2), gauge.most)
 		for h := range all {
 			growth = math.Max(growth, last[g][h][0]-second[g][h][len(second[g][h])-1])
 		}
-		report(growth <= allowed, "%s: grew by at most %.0f, %.0f allowed", gauge.name, growth, allowed)
+		results.add(growth <= allowed, "%s: grew by at most %.0f, %.0f allowed", gauge.name, growth, allowed)
 	}
-	fmt.Printf("%d passed, %d failed\n", results[true], results[false])
-	os.Exit(results[false])
+	results.exit()
 }
 
 // printGauges prints a table of the samples of sampleMinute.
