@@ -192,13 +192,18 @@ def agents(trial):
     there_for_good(trial)
 
 
-def servers(trial):
+def servers_there(trial):
     trial.start(servers=3)
     with trial.check("there"), trial.witnessed(keeps_api_writes=True), trial.one_clean_restart():
         with LoggingPod(trial, trial.hosts[-1]) as logging:
             line = move_servers(trial)
         logging.verify()
         trial.verify("coracle")
+    return line
+
+
+def servers(trial):
+    line = servers_there(trial)
     with trial.check("a revert that waits is cancelled"):
         cancel_revert(trial, line)
     with trial.check("back"):

@@ -7,8 +7,6 @@ install_browser() {
 }
 
 in_browser() { # arguments of node, which runs on the server of two hosts
-	install_browser
-	install_kubectl
 	use_binary
 	tests/hosts up "$log/hosts" 1 1
 	local status=0
@@ -18,7 +16,7 @@ in_browser() { # arguments of node, which runs on the server of two hosts
 	return $status
 }
 
-test_in_browser() { count_node_tests in_browser --test-reporter=tap "$1"; } # file of node's tests
+test_in_browser() { count_node_tests in_browser --test-reporter=tap "$@"; } # options and the file of node's tests
 count_node_tests() { # command that prints TAP
 	local status=0
 	"$@" >"$log/browser.tap" || status=$?
@@ -27,17 +25,25 @@ count_node_tests() { # command that prints TAP
 	return $status
 }
 
-tools_for_dashboard() { install_browser; }
-tools_for_diagnosis() { install_browser; }
+tools_for_dashboard() { install_browser; install_kubectl; }
+tools_for_dashboard-screenshots() { tools_for_dashboard; }
+tools_for_dashboard-figures() { tools_for_dashboard; }
 part_dashboard() { test_in_browser tests/dashboard/stories.cjs; }
-part_diagnosis() {
-	tests/gateway-conformance/definitions >"$log/gateway-api.yaml"
-	GATEWAY_API=$log/gateway-api.yaml test_in_browser tests/diagnosis/situations.cjs
+short_dashboard() {
+	test_in_browser --test-name-pattern='^(a person |a user with one namespace|a link works once|a Secret stays hidden)' tests/dashboard/stories.cjs
 }
 part_dashboard-screenshots() { in_browser tests/dashboard/screenshots.cjs target/dashboard; }
 part_dashboard-figures() { in_browser tests/dashboard/figures.cjs; }
 
-tools_for_site() { install_browser; docs/site/build; }
-part_site() { # in a network namespace, where a page can load nothing from another host
-	NODE_PATH=$tools/browser/node_modules count_node_tests unshare --net sh -c 'ip link set lo up && exec node --test-reporter=tap tests/manual/site.cjs'
+tools_for_diagnosis() { tools_for_dashboard; }
+part_diagnosis() {
+	tests/gateway-conformance/definitions >"$log/gateway-api.yaml"
+	GATEWAY_API=$log/gateway-api.yaml test_in_browser tests/diagnosis/situations.cjs
 }
+short_diagnosis() { SITUATIONS='crash image-never env-secret large-memory class-missing selector ingress-service plain' part_diagnosis; }
+
+tools_for_site() { install_browser; docs/site/build; }
+part_site() { # options of node. In a network namespace, a page can load nothing from another host.
+	NODE_PATH=$tools/browser/node_modules count_node_tests tests/hosts alone node --test-reporter=tap "$@" tests/manual/site.cjs
+}
+short_site() { part_site --test-name-pattern='^phone'; }

@@ -13,10 +13,14 @@ migration() { # scenario
 }
 
 part_migrate() { step migration hand-over; migration one-machine; }
+short_migrate() { migration hand-over; }
 part_migrate-machines() { step migration agents; migration servers; }
+short_migrate-machines() { migration servers-there; }
 part_migrate-network() {
 	use_binary
 	in_package src/migrate lib.rs --ignored --nocapture network::tests::machines_move
 }
+short_migrate-network() { VARIANTS=vxlan,iptables,nft part_migrate-network; }
 part_migrate-interruptions() { step migration failures; migration interruptions; }
+short_migrate-interruptions() { INTERRUPTIONS=2 SEED=$(commit_seed) migration interruptions; }
 part_migrate-figures() { migration downtime; }
