@@ -15,6 +15,7 @@ use super::figures::print_times;
 use super::hosts::{Cluster, Role};
 use super::switch::{Weather, inside};
 use crate::assert_eventually;
+use crate::environment::number;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SERVICE: &str = "10.43.0.80:80";
@@ -205,12 +206,11 @@ fn figures() {
 #[ignore = "takes half an hour"]
 fn loss_delay_busy_cores_and_restarts_raise_no_alarm() {
     let mut cluster = site(1);
-    let minutes = std::env::var("MINUTES").map_or(30, |text| text.parse().unwrap());
-    let end = Instant::now() + Duration::from_mins(minutes);
+    let end = Instant::now() + Duration::from_secs_f64(60.0 * number("MINUTES", 30.0));
     for (from, to) in (0..4).flat_map(|from| (0..4).map(move |to| (from, to))).filter(|(from, to)| from != to) {
         cluster.weather(from, to, Weather { loss: 0.05, delay: Duration::from_millis(200), cut: false });
     }
-    for _ in 0..std::thread::available_parallelism().unwrap().get() {
+    for _ in 0..number("BUSY_THREADS", std::thread::available_parallelism().unwrap().get()) {
         std::thread::spawn(move || while Instant::now() < end {});
     }
     for host in (0..4).cycle().take_while(|_| Instant::now() < end) {

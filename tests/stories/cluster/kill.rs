@@ -8,6 +8,7 @@ use super::figures::print_times;
 use super::hosts::{Cluster, Role};
 use super::load::Load;
 use crate::assert_eventually;
+use crate::environment::number;
 
 fn pause(milliseconds: std::ops::Range<u64>) {
     std::thread::sleep(Duration::from_millis(rand::random_range(milliseconds)));
@@ -45,7 +46,7 @@ fn killed_servers_lose_nothing() {
 #[test]
 #[ignore = "a hundred rounds"]
 fn a_hundred_kills_lose_nothing() {
-    random_kills(3, 100);
+    random_kills(3, number("KILLS", 100));
 }
 
 #[test]

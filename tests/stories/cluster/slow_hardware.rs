@@ -1,4 +1,4 @@
-//! The life of a cluster on the slowest hardware that docs/deadlines.md names.
+//! The life of a cluster on the slowest hardware that docs/high-availability.md names.
 
 use std::time::{Duration, Instant};
 
@@ -9,6 +9,7 @@ use super::hosts::{Cluster, Role};
 use super::upgrade::publisher::{Publisher, sha256};
 use super::upgrade::upgrade;
 use crate::assert_eventually;
+use crate::environment::number;
 use crate::harness::binary;
 
 /// Seconds for one step.
@@ -151,7 +152,8 @@ fn pod(node: &str) -> String {
 #[test]
 #[ignore = "tests/run slow-hardware"]
 fn a_server_and_an_agent_work_behind_thin_links() {
-    let site = Site::join("thin-link=64@s3 long-link=300@s3 thin-link=64@a1 long-link=300@a1", 3);
+    let rate = number("KBITS", 64);
+    let site = Site::join(&format!("thin-link={rate}@s3 long-link=300@s3 thin-link={rate}@a1 long-link=300@a1"), 3);
     site.run_pods();
     site.status_names(&["the link to server s3 has a round trip", "the link to node a1 has a round trip"]);
     site.eventually("status finds no problem", || site.cluster.hosts[0].coracle(&["status"]));
@@ -163,7 +165,7 @@ fn a_server_and_an_agent_work_behind_thin_links() {
 #[test]
 #[ignore = "tests/run slow-hardware"]
 fn a_cluster_works_with_syncs_of_five_seconds() {
-    let site = Site::join("slow-sync=5000", 2);
+    let site = Site::join(&format!("slow-sync={}", number("SYNC_MILLISECONDS", 5000)), 2);
     site.run_pods();
     site.status_names(&["the disk of server s2 takes"]);
     site.save_and_upgrade();

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::*;
+use crate::environment::number;
 
 /// Logs the namespace, and delays the bridge plug-in, so that calls outlive the agent that made them.
 const SLOW_BRIDGE: &str = r#"#!/bin/sh
@@ -16,7 +17,7 @@ exec /usr/lib/cni/bridge
 #[test]
 #[ignore = "minutes: CNI_ROUNDS rounds, 50 by default"]
 fn killed_while_plugins_run_an_agent_leaks_no_address_link_mount_or_rule() {
-    let rounds: u32 = std::env::var("CNI_ROUNDS").map_or(50, |text| text.parse().unwrap());
+    let rounds: u32 = number("CNI_ROUNDS", 50);
     let plugins = Plugins::new();
     let mut chain = plugins.bridge();
     chain[0]["type"] = "slow-bridge".into();

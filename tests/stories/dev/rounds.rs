@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use super::machine::Machine;
 use super::{APPLICATION, FETCH};
 use crate::assert_eventually;
+use crate::environment::number;
 use crate::harness::{Host, Server};
 
 /// The flags of `up`, and what happens before `down`. The rounds take them in turn.
@@ -45,7 +46,7 @@ fn repeat(done: &AtomicBool, request: impl Fn(usize) -> Result<String, String>) 
 #[test]
 #[ignore = "takes minutes: run it with tests/run dev-rounds"]
 fn rounds_of_up_and_down_leave_no_trace_and_cost_a_real_cluster_no_request() {
-    let rounds: usize = std::env::var("ROUNDS").map_or(100, |text| text.parse().expect("ROUNDS is a number"));
+    let rounds = number("ROUNDS", 100);
     let host = Host::new();
     let machine = Machine::on(&host);
     let real = Server::start_on(host, &[]);

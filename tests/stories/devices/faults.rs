@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::Node;
 use super::fake::{Behaviour, Plugin};
+use crate::environment::number;
 use crate::leaks::{footprint, leaked};
 
 const PODS: [&str; 3] = ["a", "b", "c"];
@@ -15,7 +16,7 @@ const PODS: [&str; 3] = ["a", "b", "c"];
 #[test]
 #[ignore = "minutes: DEVICE_ROUNDS rounds, 50 by default"]
 fn killed_at_any_moment_an_agent_neither_leaks_a_device_nor_gives_it_out_twice() {
-    let rounds: u32 = std::env::var("DEVICE_ROUNDS").map_or(50, |text| text.parse().unwrap());
+    let rounds: u32 = number("DEVICE_ROUNDS", 50);
     let mut node = Node::start();
     let devices = PODS.map(|name| {
         let edits = json!({

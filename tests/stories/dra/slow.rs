@@ -8,6 +8,7 @@ use serde_json::json;
 use super::fake::{Behaviour, Driver};
 use super::{Node, container, two_devices};
 use crate::assert_eventually;
+use crate::environment::number;
 use crate::leaks::{footprint, leaked};
 
 const PODS: [&str; 3] = ["a", "b", "c"];
@@ -16,7 +17,7 @@ const PODS: [&str; 3] = ["a", "b", "c"];
 #[test]
 #[ignore = "minutes: DRA_ROUNDS rounds, 50 by default"]
 fn killed_at_any_moment_a_server_leaves_no_claim_allocated_or_prepared() {
-    let rounds: u32 = std::env::var("DRA_ROUNDS").map_or(50, |text| text.parse().unwrap());
+    let rounds: u32 = number("DRA_ROUNDS", 50);
     let mut node = Node::start();
     let driver = Driver::start(&node, "gpu", "v1", Behaviour::Proper);
     let spec = json!({"resourceClaims": [{"name": "gpu", "resourceClaimTemplateName": "gpu"}],

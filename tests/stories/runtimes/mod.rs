@@ -13,6 +13,7 @@ use coracle_common::instance::Instance;
 use serde_json::{Value, json};
 
 use crate::assert_eventually;
+use crate::environment::number;
 use crate::harness::{Background, Server, run};
 
 /// Serves the volume on port 8080, and leaves with code 7 on SIGTERM.
@@ -159,7 +160,7 @@ fn await_no_remains(server: &Server) {
     });
 }
 
-/// Kills the agent 50 times while it starts and stops a pod of each class, and checks that it recovers without a leak.
+/// Kills the agent `KILLS` times while it starts and stops a pod of each class, and checks that it recovers without a leak.
 fn survive_kills(server: &mut Server, image: &str, classes: &[Option<&str>]) {
     let create = |server: &Server, round: u32| {
         for (index, class) in classes.iter().enumerate() {
@@ -168,7 +169,8 @@ fn survive_kills(server: &mut Server, image: &str, classes: &[Option<&str>]) {
             create_pod(server, &format!("p{round}-{index}"), spec);
         }
     };
-    for round in 0..50 {
+    let kills = number("KILLS", 50);
+    for round in 1..=kills {
         server.kubectl(&["delete", "pods", "--all", "--wait=false"]);
         create(server, round);
         std::thread::sleep(Duration::from_millis(rand::random_range(0..1200)));
@@ -176,7 +178,7 @@ fn survive_kills(server: &mut Server, image: &str, classes: &[Option<&str>]) {
         server.start_again();
     }
     for index in 0..classes.len() {
-        let pod = format!("p49-{index}");
+        let pod = format!("p{kills}-{index}");
         assert_eq!(assert_eventually!(180, format!("{pod} runs"), exec(server, &pod, "echo runs")), "runs");
     }
     server.kubectl(&["delete", "pods", "--all", "--timeout=240s"]);

@@ -9,6 +9,7 @@ use serde_json::json;
 use super::{BANK, IDLE, IMAGE, Site, UNSCHEDULED, audit, deployment};
 use crate::assert_eventually;
 use crate::cluster::hosts::Role;
+use crate::environment::number;
 use crate::harness::{Background, binary, container_of, run};
 use crate::offsite::Storage;
 
@@ -20,10 +21,6 @@ if [ $0 = busy ]; then pgbench -n -c 2 -R 200 -T 100000 postgres; else sleep 100
 const BALANCED: &str = "select count(distinct coalesce(total, 0)) = 1, (select count(*) from pgbench_history) from (
     select sum(abalance) total from pgbench_accounts union all select sum(tbalance) from pgbench_tellers
     union all select sum(bbalance) from pgbench_branches union all select sum(delta) from pgbench_history) totals";
-
-fn count(name: &str, default: usize) -> usize {
-    std::env::var(name).map_or(default, |text| text.parse().unwrap())
-}
 
 impl Site {
     fn deploy_postgres(&self, name: &str) {
@@ -54,7 +51,7 @@ fn every_backup_of_postgresql_and_sqlite_opens_and_keeps_its_invariant() {
     site.deploy_postgres("busy");
     site.deploy(BANK, &["db"], &json!({}));
     assert_eventually!(300, "pgbench runs", (site.audit_postgres("busy") > 0).then_some(()).ok_or(String::new()));
-    for round in 0..count("BACKUPS", 30) {
+    for round in 0..number("BACKUPS", 30) {
         let before = (site.audit_postgres("busy"), site.await_bank("db", 0));
         let made = site.volume("backup busy db");
         site.volume("restore busy --as copy");
@@ -117,7 +114,7 @@ fn kills_of_agents_jobs_and_leaders_lose_nothing_and_leave_nothing_frozen() {
     site.deploy(BANK, &["db", "files"], &json!({}));
     site.await_bank("db", 0);
     site.volume("backup");
-    let seed = count("SEED", 1) as u64;
+    let seed = number("SEED", 1);
     let (mut random, mut kills, mut took) = (StdRng::seed_from_u64(seed), 0, [Duration::from_secs(4); 3]);
     for round in 0.. {
         let (kind, node) = (round % 3, site.row("db")["node"].as_str().unwrap().to_owned());
@@ -178,7 +175,7 @@ fn kills_of_agents_jobs_and_leaders_lose_nothing_and_leave_nothing_frozen() {
             );
             site.volume("release db files --yes");
         }
-        if kills == count("KILLS", 50) {
+        if kills == number("KILLS", 50) {
             break;
         }
     }

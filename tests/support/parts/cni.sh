@@ -9,5 +9,7 @@ tools_for_flannel() {
 }
 
 part_flannel() { stories --ignored --nocapture cni::flannel::; }
+short_flannel() { part_flannel; }
 tools_for_cni-kills() { install_packages containernetworking-plugins; }
 part_cni-kills() { stories --ignored --nocapture cni::kills::; }
+short_cni-kills() { CNI_ROUNDS=5 part_cni-kills; }

@@ -12,3 +12,4 @@ tools_for_devices() {
 	build_device_plugin tests/conformance k8s.io/kubernetes/test/images/sample-device-plugin
 }
 part_devices() { stories --test-threads=1 --ignored --nocapture devices::; }
+short_devices() { DEVICE_ROUNDS=3 stories --test-threads=2 --ignored --nocapture devices::; }

@@ -2,41 +2,49 @@
 # Parts of tests/run in user-mode Linux. $log is set there.
 
 # These compile, lint, or start a guest themselves.
-is_host_only() { printf '%s\n' build compile optimized modern-linux node-add-systemd wireguard site vm advisories "${linters[@]}" | grep -x -- "$1" >/dev/null; }
+is_host_only() { is_among "$1" "${builds[@]}" "${linters[@]}" modern-linux node-add-systemd wireguard site doc vm advisories; }
 
 # The guest has no network and one slow processor, so the host installs and compiles everything first.
-in_guest() { # part, the command that starts the guest
-	local name=$1 programs=$PWD/target/tests/programs.json
-	shift
-	install_tools "$name"
+in_guest() { # the command that starts the guest
+	local programs=$PWD/target/tests/programs-$part.json options=()
 	install_kubectl
 	use_binary
 	compile_tests
-	cp "$log/programs.json" "$programs"
+	cp "$run/programs.json" "$programs"
+	[ "$form" = full ] || options=(--short)
 	# The counts of the inner run stand twice in its output, and must be summed once.
-	COMPILED_PROGRAMS=$programs "$@" tests/run "$name" | sed -uE '/^== /s/: [0-9]+ passed, .*//'
+	COMPILED_PROGRAMS=$programs "$@" tests/run "${options[@]}" "$part" | sed -uE '/^== /s/: [0-9]+ passed, .*//'
 }
 
-tools_for_node-add-systemd() { tests/uml/run --prepare; }
+tools_for_node-add-systemd() { tests/uml/run --prepare; tests/node-add/run --prepare; }
 part_node-add-systemd() { use_binary; tests/node-add/run --systemd; }
+short_node-add-systemd() { part_node-add-systemd; }
 
-tools_for_modern-linux() { tests/uml/run --prepare; tools_for_stories; }
-part_modern-linux() { # what depends on cgroup v2, AppArmor or systemd, and the stories of pods and volumes with them
-	local runtime stories guest=(tests/uml/run --systemd)
+guest_stories() { # --systemd or nothing, arguments of the test program
+	local program
 	install_kubectl
+	use_binary
+	program=$(test_program tests/stories/main.rs)
+	tests/uml/run ${1:+"$1"} "$program" "${@:2}"
+}
+
+tools_for_short_modern-linux() { tests/uml/run --prepare; }
+tools_for_modern-linux() { tools_for_short_modern-linux; tools_for_stories; }
+part_modern-linux() { # what depends on cgroup v2, AppArmor or systemd, and the stories of pods and volumes with them
+	local runtime
 	use_binary
 	runtime=$(test_program agent/tests/runtime/main.rs)
-	stories=$(test_program tests/stories/main.rs)
-	step "${guest[@]}" "$stories" --ignored --test-threads=1 modern_linux::
-	step "${guest[@]}" env --chdir=agent "$runtime"
-	step "${guest[@]}" "$stories" --test-threads=2 pods:: storage:: --skip=cluster:: --skip=security::
+	step guest_stories --systemd --ignored --test-threads=1 modern_linux::
+	step tests/uml/run --systemd env --chdir=agent "$runtime"
+	step guest_stories --systemd --test-threads=2 pods:: storage:: --skip=cluster:: --skip=security::
+}
+# The limits, weights and statistics of pods on cgroup v2, and the service under systemd.
+short_modern-linux() {
+	guest_stories --systemd --include-ignored --test-threads=1 modern_linux::{limits::a_container_,nested_cgroups::,quickstart::} resources::pods_leave_
 }
 
-tools_for_wireguard() { tests/uml/run --prepare; tools_for_previous-release; }
-part_wireguard() { # WireGuard through NAT and through the relay, on a kernel that has it
-	local stories
-	install_kubectl
-	use_binary
-	stories=$(test_program tests/stories/main.rs)
-	step tests/uml/run "$stories" --ignored --test-threads=1 cluster::wireguard::
-}
+tools_for_short_wireguard() { tests/uml/run --prepare; }
+tools_for_wireguard() { tools_for_short_wireguard; tools_for_previous-release; }
+# WireGuard through NAT and through the relay, on a kernel that has it.
+part_wireguard() { guest_stories '' --ignored --test-threads=1 cluster::wireguard::; }
+short_wireguard() { guest_stories '' --ignored cluster::wireguard::a_default_cluster_mixes_; }

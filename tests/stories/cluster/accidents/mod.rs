@@ -1,8 +1,8 @@
 //! Accidents composed at random, under a client that writes and calls an application.
 //!
 //! A seed determines a site of one, two or three servers with an agent, its traits, and the steps of its rounds. Their timing is
-//! not reproducible. `SEEDS=7` or `SEEDS=1-100` selects the sites of `tests/run accidents`, of which `PROCS` run at once. `SITE`
-//! gives all of them the same traits, as it does for `tests/hosts`.
+//! not reproducible. `SEEDS=7` or `SEEDS=1-100` selects the sites of `tests/run accidents`, of which `PROCS` run at once for
+//! `ROUNDS` rounds each. `SITE` gives all of them the same traits, as it does for `tests/hosts`.
 //!
 //! # Layout
 //! - `plan`: the steps that a seed stands for
@@ -29,8 +29,7 @@ use self::plan::{Plan, Pool};
 use self::round::Round;
 use self::site::Site;
 use self::traits::Traits;
-
-const ROUNDS: usize = 5;
+use crate::environment;
 
 fn run_site(seed: u64, rounds: usize, traits: Traits) {
     println!("seed {seed}: {traits:?}");
@@ -76,18 +75,11 @@ fn run_seeds(part: &str, seeds: RangeInclusive<u64>, at_once: u64, stagger: Dura
     assert!(failed.is_empty(), "the seeds {failed:?} failed; repeat one with `SEEDS=N tests/run {part}`");
 }
 
-fn parse_number(setting: &str, text: &str) -> u64 {
-    text.parse().unwrap_or_else(|_| panic!("{setting}: {text:?} is not a number"))
-}
-
-fn number_setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| parse_number(name, &text))
-}
-
 fn seeds_setting(default: &str) -> RangeInclusive<u64> {
     let seeds = std::env::var("SEEDS").unwrap_or_else(|_| default.to_owned());
     let (first, last) = seeds.split_once('-').unwrap_or((&seeds, &seeds));
-    parse_number("SEEDS", first)..=parse_number("SEEDS", last)
+    let parse = |text: &str| text.parse().unwrap_or_else(|_| panic!("SEEDS: {text:?} is not a number"));
+    parse(first)..=parse(last)
 }
 
 #[test]
@@ -99,6 +91,6 @@ fn a_few_rounds_lose_nothing() {
 #[ignore = "tests/run accidents"]
 fn many_rounds_lose_nothing() {
     let traits = |seed| std::env::var("SITE").map_or_else(|_| plan::traits(seed, Pool::Supported), Traits);
-    let run = |seed| run_site(seed, ROUNDS, traits(seed));
-    run_seeds("accidents", seeds_setting("1-100"), number_setting("PROCS", 6), Duration::ZERO, run);
+    let run = |seed| run_site(seed, environment::number("ROUNDS", 5), traits(seed));
+    run_seeds("accidents", seeds_setting("1-100"), environment::number("PROCS", 6), Duration::ZERO, run);
 }

@@ -16,6 +16,7 @@ use crate::cluster::dead_machine::{reset, unplug};
 use crate::cluster::figures::print_times;
 use crate::cluster::hosts::{Cluster, Role};
 use crate::cluster::switch::Weather;
+use crate::environment::number;
 
 /// As process 1 it ignores SIGTERM.
 const WRITER: &str =
@@ -263,8 +264,7 @@ fn disturb(site: &mut Site, random: &mut StdRng) -> String {
 #[test]
 #[ignore = "takes twenty minutes"]
 fn never_two_writers() {
-    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
-    let (faults, sites, seed) = (number("FAULTS", 100), number("PROCS", 5), number("SEED", 1));
+    let (faults, sites, seed) = (number("FAULTS", 100_u64), number("PROCS", 5), number("SEED", 1_u64));
     std::thread::scope(|scope| {
         for seed in seed..seed + sites {
             scope.spawn(move || {
@@ -286,7 +286,7 @@ fn loss_delay_and_restarts_move_no_pod() {
     site.start_writer("a1");
     site.cluster.apply(0, &workload("Deployment", "web", "s2", &json!({})));
     await_ready(&site.cluster, 0, "web", |node| node == "s2");
-    let end = Instant::now() + Duration::from_mins(std::env::var("MINUTES").map_or(30, |text| text.parse().unwrap()));
+    let end = Instant::now() + Duration::from_secs_f64(60.0 * number("MINUTES", 30.0));
     for (from, to) in (0..4).flat_map(|from| (0..4).map(move |to| (from, to))).filter(|(from, to)| from != to) {
         site.cluster.weather(from, to, Weather { loss: 0.05, delay: Duration::from_millis(200), cut: false });
     }

@@ -6,9 +6,10 @@ use coracle_apimachinery::kubernetes::MINOR;
 use serde_json::{Value, json};
 
 use super::super::hosts::{Cluster, Role};
+use super::super::pod_routes::WebPod;
 use super::super::upgrade::fleet::{AGENTS, Fleet, SERVERS};
 use super::super::upgrade::publisher::Publisher;
-use super::super::upgrade::{add, agents, restarts, upgrade};
+use super::super::upgrade::{add, agents, installed, restarts, upgrade};
 use super::served::{self, items, pod, read};
 use super::stored::{self, Resources};
 use super::workloads::{self, Inventory};
@@ -60,6 +61,31 @@ fn a_cluster_of_the_previous_release_is_upgraded_rolled_back_upgraded_and_finali
     }
     assert_eq!(restarts(&fleet.cluster), restarts_before, "a machine has restarted for the new version");
     fleet.finish();
+}
+
+#[test]
+#[ignore = "needs the binary of the last release in PREVIOUS_BIN: tests/run previous-release"]
+fn a_server_and_an_agent_keep_their_pods_through_an_upgrade_a_rollback_and_finalizing() {
+    let (publisher, mut cluster) = (Publisher::after(super::previous_binary()), Cluster::empty());
+    let machines = [Role::Server, Role::Agent].map(|role| add(&mut cluster, &publisher, role, &[]));
+    let [near, far] = machines.map(|host| WebPod::start(&cluster, host, &cluster.hosts[host].name));
+    served::forget_strict_validation(&cluster);
+    let (server, release) = (&cluster.hosts[0], publisher.release("0.2.0"));
+    let (previous_minor, containers) = (served::minor(&cluster), super::containers(&cluster));
+    for (argument, version) in [(release.as_str(), "0.2.0"), ("--rollback", "0.1.0"), (release.as_str(), "0.2.0")] {
+        if argument == release {
+            assert_eventually!(120, "the cluster is healthy", upgrade(server, &[argument, "--dry-run"]));
+        }
+        upgrade(server, &[argument]).unwrap();
+        for host in &cluster.hosts {
+            assert_eq!(installed(host.program.as_ref().unwrap()), version, "{}", host.name);
+        }
+        served::assert_serves(&cluster, previous_minor);
+        near.reaches(&far.url());
+        assert_eq!(super::containers(&cluster), containers, "after {argument}");
+    }
+    super::finalize(&cluster);
+    super::runs_a_new_pod(&cluster, "a1");
 }
 
 #[test]

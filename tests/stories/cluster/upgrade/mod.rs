@@ -50,7 +50,7 @@ fn status(host: &Host) -> Result<Value, String> {
 }
 
 /// The version of the file that a supervisor would start.
-fn installed(program: &Path) -> String {
+pub fn installed(program: &Path) -> String {
     let text = outcome(Command::new(program).args(["version", "-o", "json"])).unwrap();
     serde_json::from_str::<Value>(&text).unwrap()["version"].as_str().unwrap().to_owned()
 }

@@ -2,7 +2,7 @@
 //!
 //! A seed determines the shape of a site, its traits and its outages. `SEEDS` selects the sites of `tests/run outages`, of which
 //! `PROCS` run at once for `ROUNDS` rounds each. `SITE` adds traits, or overrides their values. Dozens of sites share a machine, so
-//! nothing polls during an outage, and the checks use no kubectl.
+//! nothing polls during an outage, and the checks use no kubectl. The last check comes `CALM_SECONDS` after the last outage.
 //!
 //! # Layout
 //! - `plan`: the site and the outages that a seed stands for
@@ -24,7 +24,8 @@ use jiff::Timestamp;
 use self::plan::{Plan, Shape};
 use self::stops::History;
 use super::site::Site;
-use super::{checks, number_setting, run_seeds, seeds_setting};
+use super::{checks, run_seeds, seeds_setting};
+use crate::environment;
 
 /// The time from the end of the last outage until everything serves.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(120);
@@ -105,7 +106,8 @@ fn run_site(seed: u64, rounds: u64) {
         // After the other rounds, the next one would show a relapse.
         if number == rounds {
             let since = Timestamp::now();
-            site.pause(RECOVERY_LIMIT.saturating_sub(end.elapsed()));
+            let calm = Duration::from_secs(environment::number("CALM_SECONDS", RECOVERY_LIMIT.as_secs()));
+            site.pause(calm.saturating_sub(end.elapsed()));
             let deadline = Instant::now() + RECOVERY_LIMIT / 2;
             let twice = |site: &mut Site| (0..2).try_for_each(|_| service::everything_serves(site, shape, since));
             pass_by(&mut site, deadline, twice);
@@ -126,7 +128,7 @@ fn run_site(seed: u64, rounds: u64) {
 #[test]
 #[ignore = "tests/run outages"]
 fn a_short_outage_stays_short() {
-    let rounds = number_setting("ROUNDS", 5);
+    let rounds = environment::number("ROUNDS", 5);
     assert!(rounds > 0, "ROUNDS is 0: nothing would run");
-    run_seeds("outages", seeds_setting("1-6"), number_setting("PROCS", 6), STAGGER, |seed| run_site(seed, rounds));
+    run_seeds("outages", seeds_setting("1-6"), environment::number("PROCS", 6), STAGGER, |seed| run_site(seed, rounds));
 }
