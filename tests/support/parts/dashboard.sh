@@ -21,7 +21,8 @@ count_node_tests() { # command that prints TAP
 	local status=0
 	"$@" >"$log/browser.tap" || status=$?
 	cat "$log/browser.tap"
-	awk '$2 == "pass" { good = $3 } $2 == "fail" || $2 == "cancelled" { bad += $3 } END { print good + 0 " passed, " bad + 0 " failed" }' "$log/browser.tap"
+	awk '$2 == "pass" { good = $3 } $2 == "fail" || $2 == "cancelled" { bad += $3 } END { print good + 0 " passed, " bad + 0 " failed"; exit !good }' \
+		"$log/browser.tap"
 	return $status
 }
 
@@ -30,7 +31,7 @@ tools_for_dashboard-screenshots() { tools_for_dashboard; }
 tools_for_dashboard-figures() { tools_for_dashboard; }
 part_dashboard() { test_in_browser tests/dashboard/stories.cjs; }
 short_dashboard() {
-	test_in_browser --test-name-pattern='^(a person |a user with one namespace|a link works once|a Secret stays hidden)' tests/dashboard/stories.cjs
+	test_in_browser --test-name-pattern='^(a person finds out why|a person types into a shell|a link works once)' tests/dashboard/stories.cjs
 }
 part_dashboard-screenshots() { in_browser tests/dashboard/screenshots.cjs target/dashboard; }
 part_dashboard-figures() { in_browser tests/dashboard/figures.cjs; }

@@ -25,6 +25,7 @@ guest_stories() { # --systemd or nothing, arguments of the test program
 	install_kubectl
 	use_binary
 	program=$(test_program tests/stories/main.rs)
+	require_tests "$program" "${@:2}"
 	tests/uml/run ${1:+"$1"} "$program" "${@:2}"
 }
 

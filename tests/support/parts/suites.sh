@@ -5,13 +5,29 @@
 with_clients=(alerts::alertmanager_ clients:: monitoring:: kms:: csi:: offsite:: recovery::manual::a_backup_)
 with_restic=(volumes::backups:: volumes::disasters::)
 
+# Fails if a filter selects no test, so that a renamed test does not drop out of its part.
+require_tests() { # test program, its arguments
+	local argument options=()
+	for argument in "${@:2}"; do
+		[[ $argument != -* ]] || options+=("$argument")
+	done
+	for argument in "${@:2}"; do
+		[[ $argument == -* ]] || "$1" --list "${options[@]}" "$argument" | grep ': test$' >/dev/null || fail "no test matches $argument"
+	done
+}
+
 in_package() { # package folder, main file below it, arguments of the test program
 	local folder=$1 program
 	program=$(test_program "$1/$2")
 	shift 2
+	require_tests "$program" "$@"
 	(cd "$folder" && "$program" "$@")
 }
-runtime() { in_package agent tests/runtime/main.rs "$@"; }
+runtime() { # arguments of the test program, which has its own harness
+	local program
+	program=$(test_program agent/tests/runtime/main.rs)
+	env --chdir=agent "$program" "$@"
+}
 network() { in_package agent/network src/lib.rs --ignored --nocapture --test-threads=1 "$@"; }
 side_by_side() { tests/support/side-by-side "$run" "$part" "$@"; } # how many at most; reads the jobs
 
@@ -20,6 +36,7 @@ each_test() { # package folder, main file below it, arguments of the test progra
 	local folder=$1 program argument at_most=() options=''
 	program=$(test_program "$(realpath --relative-to=. "$folder/$2")")
 	shift 2
+	require_tests "$program" "$@"
 	for argument; do
 		case $argument in
 		--test-threads=*) at_most=("${argument#*=}") ;;
