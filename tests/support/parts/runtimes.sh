@@ -18,3 +18,7 @@ part_conformance-containerd() { # the conformance tests of sig-node, or those th
 	fi
 	unshare --mount tests/containerd conformance "$log/$part" "$log/names"
 }
+short_conformance-containerd() {
+	node_tests | grep -v '\] ImageVolume ' | sample_tests 4
+	CONFORMANCE_NAMES=$(<"$log/names") part_conformance-containerd
+}

@@ -10,8 +10,8 @@ sample_of_pairs() { # count, more options
 part_growth() { step pairs --quick; sample_of_pairs 500; }
 short_growth() { sample_of_pairs 10 --untimed; }
 
-# No target has this name, so the call only builds the program that counts coverage.
-tools_for_fuzz-long() { tests/fuzz/long 0 none >/dev/null; }
+# No target has this name, so the call only builds the program that counts coverage. The libraries stay for the next fresh clone.
+tools_for_fuzz-long() { export CARGO_TARGET_DIR=$tools/fuzz; tests/fuzz/long 0 none >/dev/null; }
 part_fuzz-long() { tests/fuzz/long 20; }
 # These targets have no worst cases, whose growth the search would time.
 short_fuzz-long() { tests/fuzz/long 4 netlink spdy websocket discovery protobuf; }

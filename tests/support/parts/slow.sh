@@ -64,7 +64,7 @@ short_acme() { stories --ignored acme::a_short_lived_; }
 
 part_faults() {
 	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::slow_hardware:: cluster::relay:: cluster::wireguard:: cluster::releases:: cluster::accidents:: cluster::dead_machine:: cluster::failover:: volumes:: modern_linux::)
-	with_own_part+=(dev::rounds:: ingress::keys:: cluster::kill::how_long_ cluster::api_address::figures)
+	with_own_part+=(life:: dev::rounds:: ingress::keys:: cluster::kill::how_long_ cluster::api_address::figures)
 	stories --test-threads=1 --ignored --nocapture "${with_own_part[@]/#/--skip=}"
 }
 short_faults() {

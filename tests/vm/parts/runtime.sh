@@ -17,7 +17,7 @@ part_runtime() {
 		tests=$RUNTIME_TESTS/runtime-tests shim=$RUNTIME_TESTS/coracle-shim
 	else
 		# Building the workspace also builds the shim.
-		tests=$(. tests/support/parts/build.sh && log=$dir test_program agent/tests/runtime/main.rs)
+		tests=$(. tests/support/parts/build.sh && run=$dir test_program agent/tests/runtime/main.rs)
 		shim=target/$triple/shim/$triple/shim/coracle-shim
 	fi
 	[ -f "$tests" ] && [ -f "$shim" ] || fail "$tests or $shim is missing"
