@@ -44,6 +44,7 @@ mod kubeconfig_merge;
 mod kubectl;
 mod kubectl_sources;
 mod leaks;
+mod life;
 mod machines;
 mod messages;
 mod modern_linux;

@@ -69,7 +69,7 @@ fn network_policies_deny_and_admit_the_proxies_of_all_nodes() {
 }
 
 /// Writes a certificate to `file`, and returns its Secret.
-fn certificate(file: &Path) -> String {
+pub fn certificate(file: &Path) -> String {
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut parameters = rcgen::CertificateParams::new([HOST.to_owned()]).unwrap();
     parameters.distinguished_name.push(rcgen::DnType::CommonName, file.file_name().unwrap().to_str().unwrap());

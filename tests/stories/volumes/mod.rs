@@ -243,7 +243,7 @@ impl Site {
     }
 }
 
-fn import_restic(data_dir: &Path, name: &str) {
+pub fn import_restic(data_dir: &Path, name: &str) {
     let path = std::env::var_os("PATH").unwrap();
     let mut all = std::env::split_paths(&path).map(|dir| dir.join("restic"));
     let program = all.find(|file| file.exists()).expect("`tests/run volumes` installs restic");
