@@ -112,10 +112,7 @@ impl Node {
     }
 
     fn shows(&self, object: &str, field: &str, expected: &str) {
-        assert_eventually!(120, format!("{object} {field} = {expected:?}"), {
-            let found = self.server.kubectl_try(&["get", object, &format!("-ojsonpath={{{field}}}")])?;
-            if found == expected { Ok(()) } else { Err(format!("{found}\n{}", self.kubectl("get events"))) }
-        });
+        self.server.wait_for_field(object, &format!("{{{field}}}"), expected);
     }
 
     fn has_event(&self, text: &str) {

@@ -13,6 +13,7 @@ mod namespace;
 mod server;
 mod wait;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Instant;
@@ -20,7 +21,7 @@ use std::time::Instant;
 pub use machine::{Machine, Role};
 pub use namespace::{Namespace, Network};
 pub use server::{Host, Server};
-pub use wait::{eventually, report_if_slow};
+pub use wait::{eventually, report_if_slow, shows};
 
 /// The binary under test: `CORACLE_BIN`, else the one cargo built beside this test.
 pub fn binary() -> PathBuf {
@@ -38,14 +39,26 @@ pub fn run(command: &mut Command) -> Output {
 pub fn output(command: &mut Command) -> Result<String, String> {
     let begin = Instant::now();
     let output = command.output().unwrap_or_else(|e| panic!("{command:?}: {e}"));
-    report_if_slow(begin, &format_args!("{command:?}"));
+    report_if_slow(begin, &format_args!("{:?}", Vec::from_iter(command.get_args())));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}
+
+/// All that a command prints, whether it fails or not.
+pub fn printed(command: &mut Command) -> String {
+    let output = command.output().unwrap_or_else(|e| panic!("{command:?}: {e}"));
+    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
 /// A page, with a command that is `curl` in some network.
 pub fn fetch(mut curl: Command, url: &str) -> Result<String, String> {
     output(curl.args(["-sS", "-f", "--connect-timeout", "10", "--max-time", "30", url]))
+}
+
+/// The different pages of 60 requests, each on a connection of its own. The pages must have one line.
+pub fn distinct_pages(mut curl: Command, url: &str) -> BTreeSet<String> {
+    curl.args(["--fail-early", "--header", "Connection: close"]);
+    fetch(curl, &format!("{url}?[1-60]")).unwrap().lines().map(str::to_owned).collect()
 }
 
 /// Runs `ip`.

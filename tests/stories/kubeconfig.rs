@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::assert_eventually;
 use crate::cluster::hosts::Cluster;
-use crate::harness::{Background, Server, binary, run};
+use crate::harness::{Background, Server, binary, printed, run};
 
 /// A printed kubeconfig.
 struct Kubeconfig {
@@ -43,8 +43,7 @@ impl Kubeconfig {
 
     /// All that kubectl prints.
     fn output(&self, kubectl: Command, line: &str) -> String {
-        let output = self.with(kubectl, line).output().unwrap();
-        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+        printed(&mut self.with(kubectl, line))
     }
 
     /// The status code of a request with the token alone.

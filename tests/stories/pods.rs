@@ -78,13 +78,6 @@ fn start_sleeper(server: &Server, name: &str, mut container: Value) {
     server.kubectl(&["wait", "pod", name, "--for=condition=Ready", "--timeout=60s"]);
 }
 
-fn wait_until_shown(server: &Server, object: &str, template: &str, expected: &str) {
-    assert_eventually!(60, format!("{object} shows {expected:?}"), {
-        let shown = server.kubectl_try(&["get", object, "-o", &format!("jsonpath={template}")])?;
-        if shown.trim() == expected { Ok(()) } else { Err(shown) }
-    });
-}
-
 fn resize(server: &Server, pod: &str, resources: Value) {
     let patch = json!({"spec": {"containers": [{"name": "c", "resources": resources}]}});
     server.kubectl(&["patch", "pod", pod, "--subresource=resize", "-p", &patch.to_string()]);
@@ -105,9 +98,9 @@ fn a_pod_grows_only_when_its_node_has_room_also_after_a_restart() {
     server.restart_with(&[]);
     let all = server.kubectl(&["get", "node/n1", "-o", "jsonpath={.status.allocatable.cpu}"]);
     resize(&server, "grows", json!({"requests": {"cpu": all}}));
-    wait_until_shown(&server, "pod/grows", CPU, "100m Deferred");
+    server.wait_for_field("pod/grows", CPU, "100m Deferred");
     server.kubectl(&["delete", "pod/other"]);
-    wait_until_shown(&server, "pod/grows", CPU, &all);
+    server.wait_for_field("pod/grows", CPU, &all);
 
     // What it gives back goes to others.
     resize(&server, "grows", json!({"requests": {"cpu": "100m"}}));
@@ -124,13 +117,13 @@ fn a_resize_restarts_a_container_only_when_its_policy_says_so() {
     let policy = json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"}]);
     start_sleeper(&server, "restarts", json!({"resources": resources, "resizePolicy": policy}));
     resize(&server, "restarts", json!({"requests": {"memory": "2Mi"}, "limits": {"cpu": "400m"}}));
-    wait_until_shown(&server, "pod/restarts", STATE, "1 true");
+    server.wait_for_field("pod/restarts", STATE, "1 true");
 
     start_sleeper(&server, "stays", json!({"resources": resources}));
     resize(&server, "stays", json!({"limits": {"memory": "4Ki"}}));
-    wait_until_shown(&server, "pod/stays", STATE, "0 true Error");
+    server.wait_for_field("pod/stays", STATE, "0 true Error");
     resize(&server, "stays", json!({"limits": {"memory": "32Mi"}}));
-    wait_until_shown(&server, "pod/stays", STATE, "0 true");
+    server.wait_for_field("pod/stays", STATE, "0 true");
 }
 
 #[test]
@@ -144,13 +137,13 @@ fn a_container_without_limits_follows_the_resize_of_its_pod() {
     let spec = json!({"terminationGracePeriodSeconds": 1, "resources": sized("64Mi"),
         "containers": [{"name": "c", "image": "shell:1", "command": ["sleep", "1000000"]}]});
     create_pod(&server, "p", spec);
-    wait_until_shown(&server, "pod/p", STATE, "64Mi 64Mi 0 true");
+    server.wait_for_field("pod/p", STATE, "64Mi 64Mi 0 true");
     // The pod's cgroup must change before the container's when they grow, and after it when they shrink.
     for mebibytes in [128_u64, 32] {
         let memory = format!("{mebibytes}Mi");
         let patch = json!({"spec": {"resources": sized(&memory)}});
         server.kubectl(&["patch", "pod/p", "--subresource=resize", "-p", &patch.to_string()]);
-        wait_until_shown(&server, "pod/p", STATE, &format!("{memory} {memory} 0 true"));
+        server.wait_for_field("pod/p", STATE, &format!("{memory} {memory} 0 true"));
         assert_eventually!(60, "the container has the limit", {
             let limit = server.kubectl_try(&["exec", "p", "--", "sh", "-c", LIMIT])?;
             if limit.trim() == (mebibytes << 20).to_string() { Ok(()) } else { Err(limit) }
@@ -171,7 +164,7 @@ fn a_rule_runs_the_init_containers_again_on_the_same_volumes() {
         "containers": [{"name": "c", "image": "shell:1", "volumeMounts": mounts, "command": ["sh", "-c", script],
             "restartPolicy": "Never", "restartPolicyRules": [rule]}]});
     create_pod(&server, "p", spec);
-    wait_until_shown(&server, "pod/p", "{.status.phase} {.status.containerStatuses[0].restartCount}", "Succeeded 1");
+    server.wait_for_field("pod/p", "{.status.phase} {.status.containerStatuses[0].restartCount}", "Succeeded 1");
     assert_eq!(server.kubectl(&["logs", "p", "-c", "c"]), "xx");
 }
 
@@ -190,8 +183,8 @@ fn a_node_under_pressure_says_so_removes_unused_images_and_evicts() {
         start_sleeper(&server, &name, json!({}));
 
         server.restart_with(&[&format!("--eviction-hard={signal}<1Pi")]);
-        wait_until_shown(&server, &format!("pod/{name}"), "{.status.reason}", "Evicted");
-        wait_until_shown(&server, "node/n1", "{.spec.taints[*].key}", &format!("node.kubernetes.io/{taint}-pressure"));
+        server.wait_for_field(&format!("pod/{name}"), "{.status.reason}", "Evicted");
+        server.wait_for_field("node/n1", "{.spec.taints[*].key}", &format!("node.kubernetes.io/{taint}-pressure"));
         let (status, images) = (server.coracle(&["status"]), server.coracle(&["images", "ls"]));
         assert!(status.contains("node n1 is low on"), "{status}");
         assert_eq!(images.contains("unused"), taint != "disk", "{images}");
@@ -209,7 +202,7 @@ fn attach_ends_with_its_input_and_leaves_the_container_running() {
         .args(["60", "kubectl", "attach", "-i", "p"])
         .env("KUBECONFIG", server.kubeconfig())
         .env("HOME", server.dir.path()));
-    wait_until_shown(&server, "pod/p", "{.status.containerStatuses[0].restartCount}", "0");
+    server.wait_for_field("pod/p", "{.status.containerStatuses[0].restartCount}", "0");
 }
 
 #[test]
@@ -227,7 +220,7 @@ fn variables_come_from_an_init_containers_file_and_the_pods_limits() {
             "env": [variable("A"), variable("B"), {"name": "LIMIT", "valueFrom": {"resourceFieldRef": {"resource": "limits.memory"}}}]}],
         "resources": {"limits": {"memory": "64Mi"}}});
     create_pod(&server, "p", spec);
-    wait_until_shown(&server, "pod/p", "{.status.phase}", "Succeeded");
+    server.wait_for_field("pod/p", "{.status.phase}", "Succeeded");
     assert_eq!(server.kubectl(&["logs", "p", "-c", "c"]), "from a file unset 67108864");
 }
 
@@ -243,25 +236,25 @@ fn a_pod_does_not_run_without_the_resources_or_devices_that_it_asks_for() {
     start_sleeper(&server, "first", json!({}));
     let all = server.kubectl(&["get", "node/n1", "-o=jsonpath={.status.allocatable.cpu}"]);
     create("greedy", json!({}), &all);
-    wait_until_shown(&server, "pod/greedy", "{.status.phase}", "Running");
+    server.wait_for_field("pod/greedy", "{.status.phase}", "Running");
     create("late", json!({"nodeName": "n1"}), "1m");
-    wait_until_shown(&server, "pod/late", "{.status.phase} {.status.reason}", "Failed OutOfcpu");
+    server.wait_for_field("pod/late", "{.status.phase} {.status.reason}", "Failed OutOfcpu");
     // What the scheduler sees as free is free, although the containers are still being stopped.
     create("heir", json!({}), &all);
     server.kubectl(&["delete", "pod/greedy", "--force"]);
-    wait_until_shown(&server, "pod/heir", "{.status.phase}", "Running");
+    server.wait_for_field("pod/heir", "{.status.phase}", "Running");
     let running = server.kubectl(&["get", "--raw", "/api/v1/nodes/n1/proxy/runningpods/"]);
     assert!(running.contains(r#""heir""#) && !running.contains(r#""late""#), "{running}");
 
     let claims = json!([{"name": "gpu", "resourceClaimName": "gpu"}]);
     create("waiting", json!({"resourceClaims": claims}), "0");
-    wait_until_shown(&server, "pod/waiting", "{.status.conditions[0].reason}", "Unschedulable");
+    server.wait_for_field("pod/waiting", "{.status.conditions[0].reason}", "Unschedulable");
     create("placed", json!({"resourceClaims": claims, "nodeName": "n1"}), "0");
     assert_eventually!(60, "the reason", {
         let events = server.kubectl(&["events", "--for=pod/placed"]);
         if events.contains("fetch ResourceClaim gpu") { Ok(()) } else { Err(events) }
     });
-    wait_until_shown(&server, "pod/placed", "{.status.phase}", "Pending");
+    server.wait_for_field("pod/placed", "{.status.phase}", "Pending");
 }
 
 #[test]
@@ -279,13 +272,13 @@ fn a_pod_that_asks_for_another_runtime_does_not_start() {
                 "volumeMounts": [{"name": "v", "mountPath": "/v"}]}]});
         create_pod(&server, name, spec);
     }
-    wait_until_shown(&server, "pod/runc", "{.status.phase}", "Succeeded");
+    server.wait_for_field("pod/runc", "{.status.phase}", "Succeeded");
     assert_eq!(server.kubectl(&["logs", "runc"]), "1777", "a volume in memory is sticky");
     assert_eventually!(60, "the reason", {
         let events = server.kubectl(&["events", "--for=pod/kata"]);
         if events.contains(r#"no runtime for "kata" is configured"#) { Ok(()) } else { Err(events) }
     });
-    wait_until_shown(&server, "pod/kata", "{.status.phase}", "Pending");
+    server.wait_for_field("pod/kata", "{.status.phase}", "Pending");
 }
 
 #[test]
@@ -300,7 +293,7 @@ fn an_extended_resource_in_a_nodes_capacity_can_be_requested_until_it_is_withdra
     advertise(json!("4"));
     start_sleeper(&server, "p", json!({"resources": {"limits": {"example.com/dongle": "3"}}}));
     advertise(Value::Null);
-    wait_until_shown(&server, "node/n1", r"{.status.allocatable.example\.com/dongle}", "");
+    server.wait_for_field("node/n1", r"{.status.allocatable.example\.com/dongle}", "");
 }
 
 #[test]
@@ -311,7 +304,7 @@ fn pods_that_were_promised_the_same_room_do_not_block_each_other() {
     for name in ["a", "b"] {
         let container = json!({"name": "c", "image": "shell:1", "ports": [{"containerPort": 80, "hostPort": 8080}]});
         create_pod(&server, name, json!({"containers": [container]}));
-        wait_until_shown(&server, &format!("pod/{name}"), "{.status.conditions[0].reason}", "Unschedulable");
+        server.wait_for_field(&format!("pod/{name}"), "{.status.conditions[0].reason}", "Unschedulable");
         server.kubectl(&[
             "patch",
             "pod",
@@ -322,6 +315,6 @@ fn pods_that_were_promised_the_same_room_do_not_block_each_other() {
         ]);
     }
     server.kubectl(&["delete", "pod/holder"]);
-    wait_until_shown(&server, "pods", "{.items[*].spec.nodeName}", "n1");
-    wait_until_shown(&server, "pods", "{.items[*].status.nominatedNodeName}", "");
+    server.wait_for_field("pods", "{.items[*].spec.nodeName}", "n1");
+    server.wait_for_field("pods", "{.items[*].status.nominatedNodeName}", "");
 }

@@ -36,13 +36,6 @@ fn create(server: &Server, name: &str, mut spec: Value) {
     server.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
 }
 
-fn shows(server: &Server, object: &str, template: &str, expected: &str) {
-    assert_eventually!(60, format!("{object} shows {expected:?}"), {
-        let shown = server.kubectl_try(&["get", object, &format!("-ojsonpath={template}")])?;
-        if shown == expected { Ok(()) } else { Err(shown) }
-    });
-}
-
 /// Waits until the container has set its trap.
 fn has_started(server: &Server, pod: &str, container: &str) {
     assert_eventually!(60, format!("{pod} starts"), {
@@ -79,7 +72,7 @@ fn pods_stop_in_order_at_shutdown_and_keep_their_history_across_boots() {
         "half",
         json!({"restartPolicy": "OnFailure", "terminationGracePeriodSeconds": 1, "containers": [once, side]}),
     );
-    shows(&server, "pod/half", "{.status.containerStatuses[0].state.terminated.reason}", "Completed");
+    server.wait_for_field("pod/half", "{.status.containerStatuses[0].state.terminated.reason}", "Completed");
     let all_started = |server: &Server| ["web", "dns"].into_iter().for_each(|name| has_started(server, name, name));
     all_started(&server);
 
@@ -89,14 +82,14 @@ fn pods_stop_in_order_at_shutdown_and_keep_their_history_across_boots() {
     assert!(message.starts_with("node is shutting down"), "{message}");
     server.stop();
     reboot(&mut server);
-    shows(&server, "pod/web", RESTARTS, "1 7 true");
+    server.wait_for_field("pod/web", RESTARTS, "1 7 true");
     assert_eq!(server.kubectl(&["logs", "web", "--previous"]), "started");
 
     // A power cut.
     server.kill9();
     reboot(&mut server);
-    shows(&server, "pod/web", RESTARTS, "2 255 true");
-    shows(&server, "pod/dns", RESTARTS, "2 255 true");
+    server.wait_for_field("pod/web", RESTARTS, "2 255 true");
+    server.wait_for_field("pod/dns", RESTARTS, "2 255 true");
     assert_eq!(server.kubectl(&["logs", "web", "--previous"]), "started");
     all_started(&server);
 
@@ -105,7 +98,7 @@ fn pods_stop_in_order_at_shutdown_and_keep_their_history_across_boots() {
     let output = server.coracle(&["stop-pods"]);
     assert_eq!(take_log(&server), ["web", "dns"], "{output}");
     reboot(&mut server);
-    shows(&server, "pod/web", RESTARTS, "3 7 true");
+    server.wait_for_field("pod/web", RESTARTS, "3 7 true");
     assert_eq!(std::fs::read_to_string(server.dir.path().join("out/runs")).unwrap(), "ran\n");
 }
 
@@ -126,7 +119,7 @@ fn pods_leave_the_reserves_and_the_one_that_outgrows_them_is_evicted() {
         "--eviction-hard=memory.available<150Mi",
         "--pod-max-pids=50",
     ]);
-    shows(&server, "node/n1", "{.status.allocatable.memory}", "50Mi");
+    server.wait_for_field("node/n1", "{.status.allocatable.memory}", "50Mi");
     import_shell(&server);
     create(&server, "modest", json!({"containers": [service("modest")]}));
     has_started(&server, "modest", "modest");
@@ -149,8 +142,8 @@ fn pods_leave_the_reserves_and_the_one_that_outgrows_them_is_evicted() {
         i=0; while [ $i -lt 2500 ]; do eval b$i=\\$a; i=$((i+1)); done; sleep 1000000 & wait",
     );
     create(&server, "greedy", json!({"containers": [greedy]}));
-    shows(&server, "pod/greedy", "{.status.reason}", "Evicted");
-    shows(&server, "pod/modest", RESTARTS, "0  true");
+    server.wait_for_field("pod/greedy", "{.status.reason}", "Evicted");
+    server.wait_for_field("pod/modest", RESTARTS, "0  true");
 }
 
 fn children(pid: u32) -> Vec<u32> {
@@ -177,8 +170,7 @@ fn as_process_1_without_a_memory_controller_it_runs_pods_reaps_shims_and_stops_p
     create(&server, "web", json!({"containers": [service("web")]}));
     has_started(&server, "web", "web");
     if Path::new(V1_MEMORY).exists() {
-        shows(
-            &server,
+        server.wait_for_field(
             "pod/limited",
             "{.status.containerStatuses[0].state.waiting.reason}",
             "CreateContainerConfigError",

@@ -7,7 +7,7 @@ use base64::Engine;
 use serde_json::{Value, json};
 
 use crate::assert_eventually;
-use crate::harness::{Server, binary, run};
+use crate::harness::{Server, binary, printed, run};
 
 const CONFIG: &str = "\
 write-kubeconfig-mode: 0o640
@@ -73,8 +73,7 @@ fn settings_of_k3s_have_their_effect() {
     let coracle = |server: &Server, args: &[&str]| {
         let mut command = server.host.command(binary());
         command.args(args).env("CORACLE_CONFIG_FILE", &config).env("CORACLE_DATA_DIR", "").env_remove("KUBECONFIG");
-        let output = command.env("KUBECACHEDIR", dir.path()).output().unwrap();
-        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+        printed(command.env("KUBECACHEDIR", dir.path()))
     };
     assert_eq!(coracle(&server, &["kubectl", "get", "nodes", "-o", "name"]), format!("node/{name}\n"));
     let rotated = coracle(&server, &["certificate", "rotate"]);

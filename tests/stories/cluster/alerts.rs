@@ -3,7 +3,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -13,7 +13,7 @@ use super::hosts::{Cluster, Role};
 use super::recovery::{key_file, save};
 use super::tasks::{shows, status};
 use crate::assert_eventually;
-use crate::harness::run;
+use crate::harness::{Background, run};
 
 const TIMEOUT: u64 = 180;
 const FLAGS: [&str; 2] = ["--disable-agent", "--alert-after=2s"];
@@ -98,15 +98,6 @@ fn read_request(stream: &TcpStream) -> Option<(String, String)> {
     let mut body = vec![0; length.parse().ok()?];
     reader.read_exact(&mut body).ok()?;
     Some((format!("{head}from: {}", stream.peer_addr().ok()?.ip()), String::from_utf8(body).unwrap()))
-}
-
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 pub(super) fn start(cluster: &mut Cluster, server: usize, flags: &[&str]) {
@@ -247,7 +238,7 @@ fn alertmanager_holds_an_alert_from_its_beginning_to_its_end() {
     let mut command = cluster.hosts[server].command("prometheus-alertmanager");
     command.args(["--web.listen-address=127.0.0.1:9093", "--cluster.listen-address="]).stderr(Stdio::null());
     command.arg("--config.file").arg(&config).arg("--storage.path").arg(dir.path());
-    let _alertmanager = Process(command.spawn().unwrap());
+    let _alertmanager = Background(command.spawn().unwrap());
     let url = "http://127.0.0.1:9093/api/v2/alerts";
     let active = |cluster: &Cluster, filter: &str| cluster.fetch(server, &format!("{url}?filter={filter}"));
     shows("[]", || active(&cluster, "name=shop"));

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::agents::node_is;
 use super::hosts::{Cluster, Host, Role};
 use crate::assert_eventually;
-use crate::harness::{Network, binary, container_of, kill9, output, run};
+use crate::harness::{Network, container_of, kill9, output, run};
 
 const TIMEOUT: u64 = 90;
 const FIRST: usize = 0;
@@ -185,14 +185,7 @@ impl Site {
 
     fn reports_isolation(&self, expected: bool) {
         assert_eventually!(TIMEOUT, format!("status reports the isolation: {expected}"), {
-            let status = self
-                .node()
-                .command(binary())
-                .args(["status", "--data-dir"])
-                .arg(self.node().data_dir())
-                .output()
-                .unwrap();
-            let text = String::from_utf8_lossy(&[status.stdout, status.stderr].concat()).into_owned();
+            let text = self.node().status();
             if text.contains("this node has no API") == expected { Ok(()) } else { Err(text) }
         });
     }

@@ -11,17 +11,12 @@ use serde_json::json;
 use super::agents::node_is;
 use super::hosts::{Cluster, Host, Role};
 use crate::assert_eventually;
-use crate::harness::{binary, container_of, run};
+use crate::harness::{container_of, run};
 
 const TIMEOUT: u64 = 180;
 
 fn shows(wanted: &str, read: impl Fn() -> Result<String, String>) {
     assert_eventually!(TIMEOUT, wanted, read().and_then(|text| text.contains(wanted).then_some(()).ok_or(text)));
-}
-
-fn status(host: &Host) -> Result<String, String> {
-    let output = host.command(binary()).args(["status", "--data-dir"]).arg(host.data_dir()).output().unwrap();
-    Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
 fn has_reserve(host: &Host) {
@@ -98,7 +93,7 @@ fn a_server_that_starts_on_a_full_disk_evicts_only_the_pod_that_fills_it() {
     keep_filling(&persistent, "v/large");
     cluster.start(0);
     is_evicted(&cluster, "persistent");
-    shows("persistent/large holds", || status(&cluster.hosts[0]));
+    cluster.hosts[0].wait_for_status("persistent/large holds");
     fs::remove_file(folder.join("large")).unwrap();
     has_reserve(&cluster.hosts[0]);
     drop(cluster);
@@ -124,7 +119,7 @@ fn a_server_waits_for_a_disk_that_it_cannot_free_and_loses_nothing() {
     };
     let acknowledged = (0..500).take_while(write).count();
     shows("failed to write to the disk; restarting", || Ok(cluster.hosts[0].log()));
-    shows("foreign holds", || status(&cluster.hosts[0]));
+    cluster.hosts[0].wait_for_status("foreign holds");
     fs::remove_file(&foreign).unwrap();
     cluster.wait_ready(0);
     has_reserve(&cluster.hosts[0]);
@@ -133,7 +128,7 @@ fn a_server_waits_for_a_disk_that_it_cannot_free_and_loses_nothing() {
     run(Command::new("mount").args(["-o", "remount,bind,ro"]).arg(&disk.at));
     cluster.start(0);
     shows("is read-only", || Ok(cluster.hosts[0].log()));
-    shows("is read-only", || status(&cluster.hosts[0]));
+    cluster.hosts[0].wait_for_status("is read-only");
     run(Command::new("mount").args(["-o", "remount,bind,rw"]).arg(&disk.at));
     cluster.wait_ready(0);
     let names = cluster.kubectl(0, &["get", "configmaps"]).unwrap();
@@ -219,7 +214,7 @@ fn a_foreign_file_evicts_only_pods_with_large_files_and_offline_these_return() {
     fs::write(&kept, vec![1; 2 << 20]).unwrap();
     fs::write(file(&large).unwrap(), vec![1; 15 << 20]).unwrap();
     cluster.hosts[0].kill9();
-    shows("this node has no API", || status(&cluster.hosts[agent]));
+    cluster.hosts[agent].wait_for_status("this node has no API");
 
     fill(&foreign);
     shows("has no pod to evict", || Ok(cluster.hosts[agent].log()));

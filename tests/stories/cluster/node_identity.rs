@@ -63,14 +63,6 @@ fn wait_for_pod(host: &Host, uid: &str, runs: bool) {
     });
 }
 
-fn reports(host: &Host, wanted: &str) {
-    assert_eventually!(TIMEOUT, wanted, {
-        let output = host.command(binary()).args(["status", "--data-dir"]).arg(host.data_dir()).output().unwrap();
-        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        text.contains(wanted).then_some(()).ok_or(text)
-    });
-}
-
 fn is_linked(cluster: &Cluster, server: usize, node: &str) {
     let path = format!("/api/v1/nodes/{node}/proxy/healthz");
     assert_eventually!(TIMEOUT, format!("{node} has a tunnel"), cluster.kubectl(server, &["get", "--raw", &path]));
@@ -138,12 +130,13 @@ fn a_copied_agent_runs_no_pods_until_it_has_its_own_identity() {
     cluster.start(AGENT);
     cluster.part(&[twin], &[0]);
     cluster.start(twin);
-    reports(&cluster.hosts[twin], "runs no pods: its disk was copied or moved from other hardware");
+    cluster.hosts[twin].wait_for_status("runs no pods: its disk was copied or moved from other hardware");
     cluster.switch.heal();
-    reports(&cluster.hosts[twin], "its disk is a copy of node a1");
-    reports(&cluster.hosts[0], &format!("node a1 is claimed by a second machine, {}", cluster.hosts[twin].address));
+    cluster.hosts[twin].wait_for_status("its disk is a copy of node a1");
+    cluster.hosts[0]
+        .wait_for_status(&format!("node a1 is claimed by a second machine, {}", cluster.hosts[twin].address));
     cluster.start(renamed);
-    reports(&cluster.hosts[renamed], "from node a1, but it is named a2");
+    cluster.hosts[renamed].wait_for_status("from node a1, but it is named a2");
     assert_eq!([AGENT, twin, renamed].map(|host| runs_pod(&cluster.hosts[host], &uid)), [true, false, false]);
     assert_eq!(node_names(&cluster, 1), ["a1"]);
 
@@ -170,7 +163,7 @@ fn a_disk_on_a_new_board_takes_over_and_the_returning_original_stops_its_pods() 
     assert!(runs_pod(&cluster.hosts[AGENT], &uid));
     cluster.switch.heal();
     wait_for_pod(&cluster.hosts[AGENT], &uid, false);
-    reports(&cluster.hosts[AGENT], "another machine runs node a1");
+    cluster.hosts[AGENT].wait_for_status("another machine runs node a1");
     assert_eventually!(
         TIMEOUT,
         "the tunnel leads to the holder",
@@ -230,7 +223,7 @@ fn after_a_year_agents_return_without_a_token_unless_they_were_revoked() {
     }
     is_linked(&cluster, 0, "a1");
     is_linked(&cluster, 1, "a2");
-    reports(&cluster.hosts[revoked], "cannot rejoin its cluster: the credentials of this machine were revoked");
+    cluster.hosts[revoked].wait_for_status("cannot rejoin its cluster: the credentials of this machine were revoked");
     assert_eq!(node_names(&cluster, 2), ["a1", "a2"]);
 }
 
@@ -255,7 +248,7 @@ fn members_that_missed_rotations_return_and_a_removed_server_does_not() {
     }
     is_linked(&cluster, away, "a1");
     cluster.kubectl(away, &["get", "secret", "new"]).unwrap();
-    reports(&cluster.hosts[removed], "has keys that this one cannot get");
+    cluster.hosts[removed].wait_for_status("has keys that this one cannot get");
 }
 
 #[test]

@@ -7,16 +7,11 @@ use coracle_node::lock::DataDirLock;
 
 use super::hosts::{Cluster, Role};
 use crate::assert_eventually;
-use crate::harness::{binary, run};
+use crate::harness::run;
 
 /// Waits until `coracle status` on a host prints `text`.
 pub fn wait_for_status(cluster: &Cluster, host: usize, text: &str) {
-    let host = &cluster.hosts[host];
-    assert_eventually!(120, format!("the status of {} contains {text:?}", host.name), {
-        let output = host.command(binary()).args(["status", "--data-dir"]).arg(host.data_dir()).output().unwrap();
-        let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        if printed.contains(text) { Ok(()) } else { Err(printed) }
-    });
+    cluster.hosts[host].wait_for_status(text);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use coracle_tasks::{Critical, Task, injection};
 use super::hosts::{Cluster, Host, Role};
 use crate::assert_eventually;
 use crate::harness::container_of;
+pub(super) use crate::harness::shows;
 
 const SERVER: usize = 0;
 const TIMEOUT: u64 = 180;
@@ -66,19 +67,9 @@ fn inject(host: &Host, task: &str) {
     fs::write(host.data_dir().join(injection::FOLDER).join(task), "").unwrap();
 }
 
-pub(super) fn shows(wanted: &str, read: impl Fn() -> Result<String, String>) {
-    assert_eventually!(TIMEOUT, wanted, {
-        let (Ok(text) | Err(text)) = read();
-        text.contains(wanted).then_some(()).ok_or(text)
-    });
-}
-
 /// The output of `coracle status`, whatever its exit status.
 pub(super) fn status(cluster: &Cluster) -> Result<String, String> {
-    let host = &cluster.hosts[SERVER];
-    let mut command = host.command(crate::harness::binary());
-    let output = command.args(["status", "--data-dir"]).arg(host.data_dir()).output().unwrap();
-    Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+    Ok(cluster.hosts[SERVER].status())
 }
 
 pub(super) fn field(cluster: &Cluster, object: &str, path: &str) -> Result<String, String> {

@@ -88,10 +88,7 @@ impl Node {
     }
 
     fn shows(&self, object: &str, template: &str, expected: &str) {
-        assert_eventually!(120, format!("{object} {template} = {expected:?}"), {
-            let found = self.server.kubectl_try(&["get", object, &format!("-ojsonpath={template}")])?;
-            if found == expected { Ok(()) } else { Err(format!("{found}\n{}", self.kubectl("get events"))) }
-        });
+        self.server.wait_for_field(object, template, expected);
     }
 
     /// Waits for the Node's `ALLOCATABLE/CAPACITY` of a resource.

@@ -11,7 +11,7 @@ use http::Method;
 use serde_json::Value;
 
 use super::client::{self, Client, Failure};
-use super::{Background, Namespace, binary, output, run};
+use super::{Background, Namespace, binary, eventually, output, printed, run, shows};
 use crate::{assert_eventually, run_dir};
 
 /// How long a server may take until it is ready, on a machine that is busy with other stories.
@@ -108,6 +108,15 @@ impl Machine {
         output(self.command(binary()).args(args).arg("--data-dir").arg(self.data_dir()))
     }
 
+    /// All that `coracle status` prints; it fails when there are problems.
+    pub fn status(&self) -> String {
+        printed(self.command(binary()).args(["status", "--data-dir"]).arg(self.data_dir()))
+    }
+
+    pub fn wait_for_status(&self, text: &str) {
+        shows(text, || Ok(self.status()));
+    }
+
     pub fn kubectl_command(&self, args: &[&str]) -> Command {
         let mut command = self.command("kubectl");
         command.arg("--kubeconfig").arg(self.kubeconfig()).args(args).env("KUBECACHEDIR", self.dir.join("cache"));
@@ -119,6 +128,18 @@ impl Machine {
     /// kubectl's standard output, or its standard error if it failed.
     pub fn kubectl_try(&self, args: &[&str]) -> Result<String, String> {
         output(&mut self.kubectl_command(args))
+    }
+
+    /// Waits until a JSONPath template yields this text, apart from spaces around it. A failure lists the events.
+    pub fn wait_for_field(&self, object: &str, template: &str, expected: &str) {
+        let outcome = eventually(Duration::from_secs(120), &mut || {
+            let found = self.kubectl_try(&["get", object, &format!("-ojsonpath={template}")])?;
+            if found.trim() == expected.trim() { Ok(()) } else { Err(found) }
+        });
+        if let Err(found) = outcome {
+            let (Ok(events) | Err(events)) = self.kubectl_try(&["get", "events"]);
+            panic!("{object} {template} is {found:?} instead of {expected:?}\n{events}");
+        }
     }
 
     pub fn apply_try(&self, yaml: &str) -> Result<String, String> {

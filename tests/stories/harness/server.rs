@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use serde_json::Value;
 
-use super::{Machine, Namespace, Role, binary, fetch, ip, run};
+use super::{Machine, Namespace, Role, binary, fetch, ip, printed, run};
 
 /// A network namespace with an `eth0`, whose other end is in a second namespace that stands for the outside.
 pub struct Host {
@@ -127,8 +127,7 @@ impl Server {
 
     /// Runs a command of `coracle` on this instance; returns all that it prints, whether it fails or not.
     pub fn coracle(&self, args: &[&str]) -> String {
-        let output = self.host.command(binary()).args(args).arg("--data-dir").arg(self.data_dir()).output().unwrap();
-        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+        printed(self.host.command(binary()).args(args).arg("--data-dir").arg(self.data_dir()))
     }
 
     /// kubectl's standard output; it must succeed.

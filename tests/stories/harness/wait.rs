@@ -40,6 +40,14 @@ pub fn eventually<T>(timeout: Duration, attempt: &mut dyn FnMut() -> Result<T, S
     }
 }
 
+/// Waits until the output or the error contains a text.
+pub fn shows(expected: &str, mut read: impl FnMut() -> Result<String, String>) {
+    assert_eventually!(180, format!("{expected:?}"), {
+        let (Ok(text) | Err(text)) = read();
+        if text.contains(expected) { Ok(()) } else { Err(text) }
+    });
+}
+
 /// Shows with `--nocapture` where the time of a story goes.
 pub fn report_if_slow(begin: Instant, what: &dyn Display) {
     if begin.elapsed() > REPORT_THRESHOLD {

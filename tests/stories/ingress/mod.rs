@@ -20,7 +20,7 @@ use std::thread::JoinHandle;
 use coracle_common::instance::Instance;
 
 use crate::assert_eventually;
-pub use crate::harness::output;
+pub use crate::harness::{output, shows as wait_for};
 
 /// The host name of [`SHOP`].
 pub const HOST: &str = "shop.example.com";
@@ -67,14 +67,6 @@ fn first_commit(command: &mut Command) -> String {
     let mut reader = crate::harness::Background(command.stdout(std::process::Stdio::piped()).spawn().unwrap());
     let lines = std::io::BufReader::new(reader.0.stdout.take().unwrap()).lines().map(Result::unwrap);
     lines.take_while(|line| line != "commit").collect::<Vec<_>>().join("\n")
-}
-
-/// Waits until an outcome, successful or not, contains `expected`.
-pub fn wait_for(expected: &str, mut outcome: impl FnMut() -> Result<String, String>) {
-    assert_eventually!(90, format!("{expected:?}"), {
-        let text = outcome().unwrap_or_else(|text| text);
-        if text.contains(expected) { Ok(()) } else { Err(text) }
-    });
 }
 
 /// The proxy processes of the instance in `data_dir`.
