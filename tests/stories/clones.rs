@@ -129,6 +129,7 @@ fn every_clone_of_a_busy_database_opens_and_keeps_its_sum() {
         server.kubectl(&["delete", "pvc", &name]);
     }
     assert_eq!(restarts(&server), "0");
+    server.kubectl(&["delete", "pod/writer"]);
     server.apply(&claim("orphan", "absent").to_string());
     await_event(&server, "orphan", "the dataSource \"absent\" does not exist");
 
@@ -136,7 +137,6 @@ fn every_clone_of_a_busy_database_opens_and_keeps_its_sum() {
     small["spec"]["resources"]["requests"]["storage"] = "1Mi".into();
     server.apply(&small.to_string());
     await_event(&server, "small", "request at least that");
-    server.kubectl(&["delete", "pod/writer"]);
     server.kubectl(&["delete", "pvc/source", "--wait=false"]);
     assert!(server.kubectl_try(&["wait", "pvc/source", "--for=delete", "--timeout=2s"]).is_err());
     server.kubectl(&["delete", "pvc/small"]);

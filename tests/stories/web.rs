@@ -1,7 +1,7 @@
 //! The main job: a Deployment behind a Service, from `kubectl apply` to the page.
 
 use crate::assert_eventually;
-use crate::harness::Server;
+use crate::harness::{Server, distinct_pages};
 
 pub const WEB: &str = include_str!("../../examples/web.yaml");
 
@@ -22,10 +22,7 @@ fn apply_schedules_runs_and_answers_on_the_service() {
     let pods = server.kubectl(&["get", "pods", "-o", "jsonpath={.items[*].metadata.name}"]);
     let port = node_port(&server, "web");
     let cluster_ip = server.kubectl(&["get", "service", "web", "-o", "jsonpath={.spec.clusterIP}"]);
-    let mut answers = std::collections::BTreeSet::new();
-    for _ in 0..60 {
-        answers.insert(server.fetch(&format!("http://{cluster_ip}/"), false).unwrap());
-    }
+    let answers = distinct_pages(server.host.command("curl"), &format!("http://{cluster_ip}/"));
     assert_eq!(answers.len(), 3, "all three pods answer: {answers:?}");
     for pod in pods.split(' ') {
         assert!(answers.iter().any(|a| a.contains(pod)), "{pod} in {answers:?}");

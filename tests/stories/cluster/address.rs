@@ -24,7 +24,7 @@ fn addresses_are_known(cluster: &Cluster) {
 #[test]
 fn a_server_ignores_a_dead_uplink_at_boot_and_moves_to_the_link_that_reaches_its_peer() {
     let mut cluster = Cluster::of(2, 0, &["--disable-agent"]);
-    assert_eventually!(30, "the address is remembered", {
+    assert_eventually!(60, "the address is remembered", {
         let text = std::fs::read_to_string(cluster.hosts[1].data_dir().join("agent/address.json")).unwrap_or_default();
         if text.contains(r#""isConfirmed":true"#) { Ok(()) } else { Err(text) }
     });

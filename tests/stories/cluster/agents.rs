@@ -2,12 +2,12 @@
 
 use super::hosts::{Cluster, Role};
 use crate::assert_eventually;
-use crate::harness::{container_of, kill9};
+use crate::harness::{container_of, distinct_pages, kill9};
 use crate::web::WEB;
 
 /// Three servers without nodes, two agents, and the example on them.
-fn with_agents() -> (Cluster, [usize; 2]) {
-    let mut cluster = Cluster::of(3, 1, &["--disable-agent"]);
+fn with_agents(flags: &[&str]) -> (Cluster, [usize; 2]) {
+    let mut cluster = Cluster::of(3, 0, &[&["--disable-agent"], flags].concat());
     let agents = [cluster.add(Role::Agent, &[]), cluster.add(Role::Agent, &[])];
     for agent in agents {
         cluster.start(agent);
@@ -40,7 +40,7 @@ fn pods(cluster: &Cluster, server: usize) -> Vec<[String; 4]> {
 
 #[test]
 fn any_server_reaches_pods_on_any_node_and_services_span_them() {
-    let (cluster, agents) = with_agents();
+    let (cluster, agents) = with_agents(&[]);
     let pods = pods(&cluster, 2);
     let nodes: std::collections::BTreeSet<&String> = pods.iter().map(|p| &p[1]).collect();
     assert_eq!(nodes.len(), 2, "{pods:?}");
@@ -55,8 +55,7 @@ fn any_server_reaches_pods_on_any_node_and_services_span_them() {
         for [_, _, ip, _] in &pods {
             cluster.fetch(agent, &format!("http://{ip}:8080/")).expect("a pod answers on every node");
         }
-        let answers: std::collections::BTreeSet<String> =
-            (0..60).map(|_| cluster.fetch(agent, &format!("http://{service}/")).unwrap()).collect();
+        let answers = distinct_pages(cluster.hosts[agent].command("curl"), &format!("http://{service}/"));
         assert_eq!(answers.len(), 3, "{answers:?}");
     }
 }
@@ -80,7 +79,7 @@ fn an_agent_gets_another_certificate_without_a_restart() {
 
 #[test]
 fn agents_go_on_with_the_servers_that_are_left() {
-    let (mut cluster, agents) = with_agents();
+    let (mut cluster, agents) = with_agents(&[]);
     // The one they joined by.
     cluster.hosts[0].kill9();
     cluster.kubectl(1, &["scale", "deployment/web", "--replicas=6"]).unwrap();
@@ -104,7 +103,7 @@ fn agents_go_on_with_the_servers_that_are_left() {
 
 #[test]
 fn an_agent_cut_off_keeps_its_pods_and_restarts_what_fails() {
-    let (mut cluster, agents) = with_agents();
+    let (mut cluster, agents) = with_agents(&["--node-monitor-grace-period=25s", "--node-monitor-period=1s"]);
     let agent = agents[0];
     let name = cluster.hosts[agent].name.clone();
     let before = pods(&cluster, 0);

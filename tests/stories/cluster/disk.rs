@@ -31,7 +31,7 @@ fn a_disk_may_stall_for_ten_seconds() {
         disks[server].stall();
         // The others go on meanwhile.
         load.wait_for_writes(10, 120);
-        std::thread::sleep(Duration::from_secs(10));
+        load.linger(Duration::from_secs(10));
         disks[server].go_on();
         for host in cluster.servers() {
             cluster.wait_ready(host);

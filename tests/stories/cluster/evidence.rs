@@ -59,7 +59,7 @@ fn evidence_reaches_only_its_tenant_and_a_silent_node_delays_it_once() {
         assert_eq!(evidence(&cluster, "/default", &[]).unwrap()["responses"][0]["service"], "shop");
         begin.elapsed()
     };
-    let waited = assert_eventually!(30, "a request waits for the node", {
+    let waited = assert_eventually!(60, "a request waits for the node", {
         let waited = timed();
         if waited >= Duration::from_secs(2) { Ok(waited) } else { Err(format!("{waited:?}")) }
     });

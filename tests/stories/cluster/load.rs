@@ -17,11 +17,14 @@ use crate::assert_eventually;
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 /// Keys that all clients fight for.
 const KEYS: u64 = 5;
+/// The pause of a client before each call in [`Load::linger`].
+const PACE: Duration = Duration::from_millis(50);
 
 /// What clients share.
 #[derive(Default)]
 struct Shared {
     stop: AtomicBool,
+    is_paced: AtomicBool,
     history: Mutex<History>,
     servers: Mutex<Vec<SocketAddr>>,
     values: AtomicU64,
@@ -93,6 +96,13 @@ impl Load {
         });
     }
 
+    /// Lets a fault last. The clients continue at a pace that leaves the processors to others.
+    pub fn linger(&self, duration: Duration) {
+        self.shared.is_paced.store(true, Ordering::Relaxed);
+        std::thread::sleep(duration);
+        self.shared.is_paced.store(false, Ordering::Relaxed);
+    }
+
     /// Ends the clients, then checks that every server has every acknowledged write and that the history is linearizable.
     pub fn finish(self, cluster: &Cluster) -> History {
         self.shared.stop.store(true, Ordering::Relaxed);
@@ -154,6 +164,9 @@ impl Worker {
 
     async fn run(mut self) {
         while !self.shared.stop.load(Ordering::Relaxed) {
+            if self.shared.is_paced.load(Ordering::Relaxed) {
+                tokio::time::sleep(PACE).await;
+            }
             let dice: u8 = rand::random_range(0..10);
             let key = format!("shared-{}", rand::random_range(0..KEYS));
             let op = match dice {

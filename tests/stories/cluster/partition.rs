@@ -54,7 +54,7 @@ fn a_leader_that_is_cut_off_is_replaced_and_acknowledges_nothing() {
         isolate(&cluster, cluster.wait_leader());
         load.wait_for_writes(50, 120);
         // Long enough for the old leader to notice, and for clients on its side to try.
-        std::thread::sleep(Duration::from_secs(2));
+        load.linger(Duration::from_secs(2));
         cluster.switch.heal();
         load.wait_for_writes(20, 120);
     }

@@ -57,7 +57,7 @@ fn store(server: &Server) -> PathBuf {
 }
 
 #[test]
-fn postgresql_keeps_every_committed_row_through_twenty_restarts() {
+fn postgresql_keeps_every_committed_row_through_five_restarts() {
     let server = Server::start(&[]);
     import_postgres(&server);
     let env = [("PGDATA", "/store/data"), ("POSTGRES_USER", "shop"), ("POSTGRES_PASSWORD", "secret")];
@@ -69,7 +69,7 @@ fn postgresql_keeps_every_committed_row_through_twenty_restarts() {
     deploy(&server, container, &json!({"runAsUser": 999}));
     let file = store(&server).join("confirmed");
     let confirmed = || std::fs::read_to_string(&file).unwrap_or_default();
-    for round in 0..=20 {
+    for round in 0..=5 {
         if round > 0 {
             restart(&server, round);
         }

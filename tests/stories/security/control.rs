@@ -33,7 +33,7 @@ impl Control {
 }
 
 /// Changes an object as the administrator.
-pub fn write(server: &Server) -> Result<String, String> {
+fn write(server: &Server) -> Result<String, String> {
     let value = format!("value={}", rand::random::<u64>());
     server.kubectl_try(&["--request-timeout=60s", "annotate", "--overwrite", "namespace", "default", &value])
 }

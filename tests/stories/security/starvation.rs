@@ -1,9 +1,11 @@
 //! Small requests and silent connections cost little: while one account does its worst, others are served.
 
-use super::control::{self, Control};
-use crate::harness::{Server, status_of};
+use super::control::Control;
+use crate::harness::{Background, Server, status_of};
+use http::Method;
+use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 /// Opens connections, each of which sends a request (or nothing) and reads no answer; says "ready" when all have, and stays.
 const HOLD: &str = r#"
@@ -40,16 +42,16 @@ threading.Event().wait()
 "#;
 
 /// A program that attacks until it is dropped.
-struct Attack(Child);
+struct Attack(Background);
 
 impl Attack {
     fn start(server: &Server, program: &str, args: &[&str], input: &str) -> Attack {
         let mut command: Command = server.host.command("python3");
         command.args(["-c", program]).args(args).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut attack = Attack(command.spawn().unwrap());
-        attack.0.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+        let mut attack = Attack(Background(command.spawn().unwrap()));
+        attack.0.0.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
         let mut line = String::new();
-        BufReader::new(attack.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        BufReader::new(attack.0.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
         assert_eq!(line.trim(), "ready");
         attack
     }
@@ -57,14 +59,6 @@ impl Attack {
     fn unread(server: &Server, count: usize, path: &str, token: &str) -> Attack {
         let request = format!("GET {path} HTTP/1.1\r\nHost: kubernetes\r\nAuthorization: Bearer {token}\r\n\r\n");
         Attack::start(server, HOLD, &[&count.to_string(), "tls", &request], "")
-    }
-}
-
-impl Drop for Attack {
-    fn drop(&mut self) {
-        // nsenter has become the program.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 
@@ -105,8 +99,13 @@ fn others_are_served(server: &Server, token: &str, control: &Control, while_what
         let ask = [timeout, "get", "--raw", "/api/v1/pods?fieldSelector=spec.nodeName%3Dn1"];
         server.kubectl_try(&[&identity[..], &ask[..]].concat()).is_ok()
     };
-    let administrator = || control::write(server).is_ok();
-    let health = || server.kubectl_try(&[timeout, "get", "--raw", "/readyz"]).is_ok();
+    // The load lasts as long as these requests, so they avoid the start of kubectl where they can.
+    let succeeds = |method: Method, path: &str, body: Option<&Value>| {
+        matches!(server.call(server.api(), method, path, body), Ok((200 | 201, _)))
+    };
+    let map = json!({"metadata": {"generateName": "written-"}});
+    let administrator = || succeeds(Method::POST, "/api/v1/namespaces/default/configmaps", Some(&map));
+    let health = || succeeds(Method::GET, "/readyz", None);
     let callers: [(&str, &(dyn Fn() -> bool + Sync)); 4] =
         [("another account", &account), ("a node", &node), ("the administrator", &administrator), ("/readyz", &health)];
     for (who, ask) in callers {
