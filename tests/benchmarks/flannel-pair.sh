@@ -14,14 +14,22 @@ flannel_versions() {
 		"with kube-proxy $("$tools/kube-proxy/bin/kube-proxy" --version | cut -d' ' -f2) in its nftables mode"
 }
 
-# The pod of host aN has the address 10.42.N.2 and the namespace `hosts netns aN-pod`.
+add_namespace() { # name
+	ip netns add "$1"
+	namespaces+=("$1")
+	ip -n "$1" link set lo up
+}
+
+# The pod of host fN has the address 10.42.N.2 and the namespace `hosts netns fN-pod`.
 start_flannel_node() { # number
-	local name=a$1 address=$NETWORK.10$1 host pod enter
+	local name=f$1 address=$NETWORK.1$1 host pod enter
 	host=$(hosts netns "$name")
 	pod=$host-pod
 	enter=(nsenter --net="/run/netns/$host")
-	hosts add "$name"
-	ip -n "$host" route add default via "$NETWORK.254"
+	mkdir "$dir/$name"
+	add_namespace "$host"
+	ip -n "${host%-*}" link add "$name" up master br0 type veth peer name eth0 netns "$host"
+	printf '%s\n' "address add $address/24 dev eth0" 'link set eth0 up' "route add default via $NETWORK.254" | ip -n "$host" -batch -
 	"${enter[@]}" sysctl -qw net.ipv4.ip_forward=1
 	# flanneld needs a Node that has annotations, as a kubelet makes it.
 	create "{apiVersion: v1, kind: Node, metadata: {name: $name, annotations: {benchmark: overlay}},
@@ -34,9 +42,7 @@ start_flannel_node() { # number
 		--hostname-override "$name" --conntrack-max-per-core 0 >"$dir/$name/kube-proxy.log" 2>&1 &
 	servers+=($!)
 	await 60 test -s "$dir/$name/subnet.env" || fail "flanneld did not start: $(tail -n20 "$dir/$name/flanneld.log")"
-	ip netns add "$pod"
-	namespaces+=("$pod")
-	ip -n "$pod" link set lo up
+	add_namespace "$pod"
 	jq -n --arg folder "$dir/$name" '{cniVersion: "0.4.0", name: "pods", type: "flannel", subnetFile: "\($folder)/subnet.env",
 		dataDir: $folder, ipam: {dataDir: $folder}, delegate: {hairpinMode: true, isDefaultGateway: true}}' |
 		"${enter[@]}" env CNI_COMMAND=ADD CNI_CONTAINERID="$pod" CNI_NETNS="/run/netns/$pod" CNI_IFNAME=eth0 CNI_PATH=/usr/lib/cni \
