@@ -85,7 +85,7 @@ fn restart_in_turn(firm: &mut Firm) {
         serves_every_row(firm, &firm.machines());
     }
     firm.kubectl("-n news rollout restart deployment/shop");
-    assert_eq!(firm.kubectl(container), before, "the database was restarted");
+    assert_eq!(firm.kubectl(container), before, "the database was restarted, or its status was out of date");
 }
 
 fn lose_servers(firm: &mut Firm) {
