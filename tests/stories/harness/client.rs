@@ -61,11 +61,13 @@ pub struct Client {
     server: SocketAddr,
     connection: Option<SendRequest<Full<Bytes>>>,
     pub timeout: Duration,
+    /// Further headers of each call.
+    pub headers: &'static [(&'static str, &'static str)],
 }
 
 impl Client {
     pub fn new(credential: Credential, server: SocketAddr) -> Client {
-        Client { credential, server, connection: None, timeout: Duration::from_secs(5) }
+        Client { credential, server, connection: None, timeout: Duration::from_secs(5), headers: &[] }
     }
 
     /// Turns to another server.
@@ -85,6 +87,7 @@ impl Client {
         let connection = self.connection.as_mut().unwrap();
         let bytes = body.map_or_else(Bytes::new, |b| b.to_string().into());
         let request = Request::builder().method(method).uri(path).header("host", self.server.to_string());
+        let request = self.headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         let request = request.header("content-type", "application/json").body(Full::new(bytes)).unwrap();
         let exchange = async {
             connection.ready().await?;

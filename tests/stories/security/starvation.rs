@@ -1,11 +1,20 @@
 //! Small requests and silent connections cost little: while one account does its worst, others are served.
 
 use super::control::Control;
+use crate::harness::client::{self, Client};
 use crate::harness::{Background, Server, status_of};
 use http::Method;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
+use std::time::Duration;
+
+const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const AS_NODE: &[(&str, &str)] = &[
+    ("impersonate-user", "system:node:n1"),
+    ("impersonate-group", "system:nodes"),
+    ("impersonate-group", "system:authenticated"),
+];
 
 /// Opens connections, each of which sends a request (or nothing) and reads no answer; says "ready" when all have, and stays.
 const HOLD: &str = r#"
@@ -72,47 +81,59 @@ fn account(server: &Server, name: &str) -> String {
 
 /// 100 ConfigMaps of 100 KB, half of it labels.
 fn fill(server: &Server) {
-    let labels = (0..1000).map(|n| format!(r#""label-{n:04}-{}":"v""#, "x".repeat(30))).collect::<Vec<_>>().join(",");
-    let map = |n: usize| {
-        let data = "d".repeat(50_000);
-        format!(
-            r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"m{n}","labels":{{{labels}}}}},"data":{{"d":"{data}"}}}}"#
-        )
-    };
-    let items = (0..100).map(map).collect::<Vec<_>>().join(",");
-    let mut file = tempfile::NamedTempFile::new().unwrap();
-    write!(file, r#"{{"apiVersion":"v1","kind":"List","items":[{items}]}}"#).unwrap();
-    server.kubectl(&["create", "-f", &file.path().to_string_lossy()]);
+    let labels: Value = (0..1000).map(|n| (format!("label-{n:04}-{}", "x".repeat(30)), "v")).collect();
+    let mut map = json!({"metadata": {"labels": labels}, "data": {"d": "d".repeat(50_000)}});
+    for n in 0..100 {
+        map["metadata"]["name"] = json!(format!("m{n}"));
+        assert_eq!(server.call(server.api(), Method::POST, MAPS, Some(&map)).unwrap().0, 201);
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Order {
+    /// This gives the server more time to process what is held open.
+    InTurn,
+    /// This shortens a load that takes all CPU time.
+    AtOnce,
 }
 
 /// Another account, a node and the administrator read and write. One request in ten may lose against the control by chance.
-fn others_are_served(server: &Server, token: &str, control: &Control, while_what: &str) {
-    let timeout = "--request-timeout=60s";
+fn others_are_served(server: &Server, token: &str, control: &Control, order: Order, while_what: &str) {
     let authorization = format!("Authorization: Bearer {token}");
     let url = "https://127.0.0.1:6443/api/v1/namespaces/default/serviceaccounts/default";
     let account = || {
         let args = ["-sSkf", "--max-time", "60", "-o", "/dev/null", "-H", &authorization, url];
         server.host.command("curl").args(args).status().unwrap().success()
     };
-    let node = || {
-        let identity = ["--as=system:node:n1", "--as-group=system:nodes", "--as-group=system:authenticated"];
-        let ask = [timeout, "get", "--raw", "/api/v1/pods?fieldSelector=spec.nodeName%3Dn1"];
-        server.kubectl_try(&[&identity[..], &ask[..]].concat()).is_ok()
-    };
-    // The load lasts as long as these requests, so they avoid the start of kubectl where they can.
-    let succeeds = |method: Method, path: &str, body: Option<&Value>| {
-        matches!(server.call(server.api(), method, path, body), Ok((200 | 201, _)))
-    };
+    // The load lasts as long as these requests, so they avoid the start of kubectl.
+    let credential = client::credential(&server.kubeconfig());
+    let succeeds =
+        |headers: &'static [(&'static str, &'static str)], method: Method, path: &str, body: Option<&Value>| {
+            let mut client = Client::new(credential.clone(), server.api());
+            client.timeout = Duration::from_secs(60);
+            client.headers = headers;
+            let response = server.namespace.network().run(|| client::block_on(client.call(method, path, body)));
+            matches!(response, Ok((200 | 201, _)))
+        };
+    let node = || succeeds(AS_NODE, Method::GET, "/api/v1/pods?fieldSelector=spec.nodeName%3Dn1", None);
     let map = json!({"metadata": {"generateName": "written-"}});
-    let administrator = || succeeds(Method::POST, "/api/v1/namespaces/default/configmaps", Some(&map));
-    let health = || succeeds(Method::GET, "/readyz", None);
+    let administrator = || succeeds(&[], Method::POST, MAPS, Some(&map));
+    let health = || succeeds(&[], Method::GET, "/readyz", None);
     let callers: [(&str, &(dyn Fn() -> bool + Sync)); 4] =
         [("another account", &account), ("a node", &node), ("the administrator", &administrator), ("/readyz", &health)];
-    for (who, ask) in callers {
+    let check = |who: &str, ask: &(dyn Fn() -> bool + Sync)| {
         let served = (0..10).filter(|_| control.is_served(ask)).count();
         println!("{while_what}: {who} was served {served} times of 10");
         assert!(served >= 9, "{while_what}: {who} was served only {served} times of 10");
-    }
+    };
+    std::thread::scope(|scope| {
+        for (who, ask) in callers {
+            match order {
+                Order::InTurn => check(who, ask),
+                Order::AtOnce => drop(scope.spawn(move || check(who, ask))),
+            }
+        }
+    });
 }
 
 fn resident(server: &Server) -> usize {
@@ -127,9 +148,9 @@ fn silent_connections_keep_nobody_out() {
     let honest = account(&server, "honest");
     let control = Control::start();
     let _silent = Attack::start(&server, HOLD, &["3000", "tcp", ""], "");
-    others_are_served(&server, &honest, &control, "3,000 connections say nothing");
+    others_are_served(&server, &honest, &control, Order::InTurn, "3,000 connections say nothing");
     let _idle = Attack::start(&server, HOLD, &["3000", "tls", ""], "");
-    others_are_served(&server, &honest, &control, "3,000 connections ask nothing");
+    others_are_served(&server, &honest, &control, Order::InTurn, "3,000 connections ask nothing");
 }
 
 #[test]
@@ -152,7 +173,7 @@ fn unread_answers_hold_little_memory() {
     ] {
         let before = resident(&server);
         let attack = Attack::unread(&server, count, path, &greedy);
-        others_are_served(&server, &honest, &control, &format!("{count} {what} are not read"));
+        others_are_served(&server, &honest, &control, Order::InTurn, &format!("{count} {what} are not read"));
         let after = resident(&server);
         println!("{count} unread {what} of 10 MB: {before} MiB before, {after} MiB after");
         drop(attack);
@@ -175,7 +196,7 @@ fn expensive_selectors_and_large_lists_keep_nobody_waiting() {
         ("large lists", "/api/v1/configmaps".to_owned()),
     ] {
         let _attack = Attack::start(&server, REPEAT, &[&greedy, "16"], &format!("{path}\n"));
-        others_are_served(&server, &honest, &control, &format!("16 clients repeat {what}"));
+        others_are_served(&server, &honest, &control, Order::AtOnce, &format!("16 clients repeat {what}"));
     }
 }
 
@@ -197,6 +218,6 @@ fn small_bodies_that_are_hard_to_read_keep_nobody_waiting() {
         ),
     ] {
         let _attack = Attack::start(&server, &repeat, &[&greedy, "8"], &format!("{body}\n"));
-        others_are_served(&server, &honest, &control, &format!("8 clients send {what}"));
+        others_are_served(&server, &honest, &control, Order::AtOnce, &format!("8 clients send {what}"));
     }
 }
