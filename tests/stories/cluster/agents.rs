@@ -38,10 +38,8 @@ fn pods(cluster: &Cluster, server: usize) -> Vec<[String; 4]> {
     text.lines().map(row).collect()
 }
 
-#[test]
-fn any_server_reaches_pods_on_any_node_and_services_span_them() {
-    let (cluster, agents) = with_agents(&[]);
-    let pods = pods(&cluster, 2);
+fn any_server_reaches_pods_on_any_node_and_services_span_them(cluster: &Cluster, agents: [usize; 2]) {
+    let pods = pods(cluster, 2);
     let nodes: std::collections::BTreeSet<&String> = pods.iter().map(|p| &p[1]).collect();
     assert_eq!(nodes.len(), 2, "{pods:?}");
     for server in cluster.servers() {
@@ -78,8 +76,9 @@ fn an_agent_gets_another_certificate_without_a_restart() {
 }
 
 #[test]
-fn agents_go_on_with_the_servers_that_are_left() {
+fn agents_are_reached_through_every_server_and_go_on_with_those_that_are_left() {
     let (mut cluster, agents) = with_agents(&[]);
+    any_server_reaches_pods_on_any_node_and_services_span_them(&cluster, agents);
     // The one they joined by.
     cluster.hosts[0].kill9();
     cluster.kubectl(1, &["scale", "deployment/web", "--replicas=6"]).unwrap();
