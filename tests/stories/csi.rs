@@ -2,14 +2,12 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
-use std::sync::Once;
 
 use serde_json::{Value, json};
 
 use crate::assert_eventually;
 use crate::cluster::failover::watchdog::Watchdog;
-use crate::harness::{Server, run};
+use crate::harness::{Server, build_go_program};
 use crate::image::ImageFiles;
 
 const PROGRAM: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/csi");
@@ -54,9 +52,7 @@ impl Node {
     }
 
     fn with(flags: &[&str]) -> Node {
-        static BUILD: Once = Once::new();
-        let build = ["build", "-C", "tests/csi", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", PROGRAM];
-        BUILD.call_once(|| drop(run(Command::new("go").args(build).env("CGO_ENABLED", "0"))));
+        build_go_program("tests/csi", PROGRAM);
         let dir = tempfile::tempdir().unwrap();
         let root = format!("--kubelet-root-dir={}/kubelet", dir.path().display());
         let server = Server::start(&[&[root.as_str()], flags].concat());

@@ -61,6 +61,14 @@ pub fn distinct_pages(mut curl: Command, url: &str) -> BTreeSet<String> {
     fetch(curl, &format!("{url}?[1-60]")).unwrap().lines().map(str::to_owned).collect()
 }
 
+/// Stories in other processes may build the same program. Only the first one writes the file.
+pub fn build_go_program(folder: &str, program: &str) {
+    let lock = std::fs::File::create(format!("{program}.lock")).unwrap();
+    lock.lock().unwrap();
+    let build = ["build", "-C", folder, "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", program];
+    run(Command::new("go").args(build).env("CGO_ENABLED", "0"));
+}
+
 /// Runs `ip`.
 pub fn ip(args: &str) {
     run(Command::new("ip").args(args.split_whitespace()));

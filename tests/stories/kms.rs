@@ -3,17 +3,12 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::{Background, Server, run};
+use crate::harness::{Background, Server, build_go_program};
 
 const PROGRAM: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/kms");
 
 pub fn start_plugin(socket: &Path, keys: &[&str]) -> Background {
-    static BUILD: std::sync::Once = std::sync::Once::new();
-    BUILD.call_once(|| {
-        run(Command::new("go")
-            .args(["build", "-C", "tests/kms", "-trimpath", "-buildvcs=false", "-o", PROGRAM])
-            .env("CGO_ENABLED", "0"));
-    });
+    build_go_program("tests/kms", PROGRAM);
     Background(Command::new(PROGRAM).arg(socket).args(keys).spawn().unwrap())
 }
 
