@@ -1,4 +1,5 @@
 // The built site in Chromium, at both widths. It leaves pictures of some pages in target/site/screenshots.
+// PAGES='index.html guide/quick-start.html' selects the pages that are inspected.
 
 const assert = require("node:assert/strict");
 const fs = require("node:fs");
@@ -60,7 +61,7 @@ for (const [size, viewport] of Object.entries(SIZES)) {
   test(`${size}: every page is rendered, fits the window, and links to what exists`, async () => {
     const page = await open(viewport);
     const found = new Map();
-    for (const name of pages) {
+    for (const name of process.env.PAGES?.split(" ") ?? pages) {
       await page.goto(root + name);
       found.set(name, await page.evaluate(inspect));
       if (PICTURED.includes(name)) await page.screenshot({ path: path.join(SITE, "screenshots", `${path.basename(name, ".html")}-${size}.png`) });
@@ -71,7 +72,8 @@ for (const [size, viewport] of Object.entries(SIZES)) {
       page.faults.push(...markup.map((text) => `${name} shows Markdown: ${text}`));
       for (const link of links.filter((address) => address.startsWith(root))) {
         const [target, anchor] = decodeURIComponent(link.slice(root.length)).split("#");
-        const exists = anchor ? found.get(target)?.anchors.includes(anchor) : fs.existsSync(path.join(HTML, target));
+        const isLeftOut = pages.includes(target) && !found.has(target);
+        const exists = anchor && !isLeftOut ? found.get(target)?.anchors.includes(anchor) : fs.existsSync(path.join(HTML, target));
         if (!exists) page.faults.push(`${name} links to ${link}`);
       }
     }

@@ -47,4 +47,4 @@ tools_for_site() { install_browser; docs/site/build; }
 part_site() { # options of node. In a network namespace, a page can load nothing from another host.
 	NODE_PATH=$tools/browser/node_modules count_node_tests tests/hosts alone node --test-reporter=tap "$@" tests/manual/site.cjs
 }
-short_site() { part_site --test-name-pattern='^phone'; }
+short_site() { PAGES='index.html guide/quick-start.html guide/backup.html' part_site --test-name-pattern='^phone'; }
