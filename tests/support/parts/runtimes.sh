@@ -5,7 +5,7 @@ tools_for_runtimes() { install_packages containerd crun runc runsc; }
 part_runtimes() { stories --test-threads=2 --ignored runtimes::; }
 short_runtimes() {
 	KILLS=3 stories --test-threads=2 --ignored runtimes::containerd::{a_pod_runs_in_containerd_,fifty_kills_} \
-		runtimes::oci::{the_default_runtime_,the_containers_of_a_pod_,fifty_kills_}
+		runtimes::oci::{the_default_runtime_,fifty_kills_}
 }
 tools_for_conformance-containerd() { install_packages containerd runc; tools_for_conformance; }
 part_conformance-containerd() { # the conformance tests of sig-node, or those that CONFORMANCE_NAMES lists

@@ -8,25 +8,25 @@ install_minio() { install_from_conda minio minio-server=2025.01.20.14.49.07; }
 # Debian has no helm, MinIO or SeaweedFS, and builds Prometheus without discovery in Kubernetes, so they come from conda-forge.
 tools_for_short_clients() {
 	install_from_conda conda kubernetes-helm=4.2.0 prometheus=2.34.0
-	install_minio
 	install_wheels python kubernetes==37.0.3
 	install_node_modules javascript @kubernetes/client-node@2.0.3
-	export PATH=$tools/conda/bin:$tools/minio/bin:$PATH PYTHONPATH=$tools/python NODE_PATH=$tools/javascript/node_modules
+	export PATH=$tools/conda/bin:$PATH PYTHONPATH=$tools/python NODE_PATH=$tools/javascript/node_modules
 }
 tools_for_clients() {
 	local go=tests/stories/clients/go
 	tools_for_short_clients
+	install_minio
 	install_from_conda seaweedfs seaweedfs=4.18
 	install_packages prometheus-alertmanager
 	install_go "$go/go.mod"
 	CGO_ENABLED=0 GOBIN=$tools/go go install -C "$go" -trimpath -ldflags '-s -w' ./...
 	cargo install --locked --debug --path tests/stories/clients/kube-rs --target-dir "$tools/kube-rs" --root "$tools/kube-rs"
-	export PATH=$tools/seaweedfs/bin:$tools/go:$tools/kube-rs/bin:$PATH
+	export PATH=$tools/minio/bin:$tools/seaweedfs/bin:$tools/go:$tools/kube-rs/bin:$PATH
 }
 part_clients() { stories --test-threads=2 --skip=security:: "${with_clients[@]}"; }
 # Only programs that need no compiler.
 short_clients() {
-	stories --test-threads=2 clients::{helm_takes_,the_python_,the_javascript_} monitoring::prometheus_finds_everything_ offsite::secrets_come_back_
+	stories --test-threads=2 clients::{helm_takes_,the_python_,the_javascript_} monitoring::prometheus_finds_everything_
 }
 
 tools_for_volumes() {
@@ -47,7 +47,7 @@ part_leader-figures() { stories --ignored --nocapture cluster::kill::how_long_th
 part_api-address-figures() { stories --ignored --nocapture cluster::api_address::figures; }
 part_dead-machine-figures() { stories --test-threads=1 --ignored --nocapture cluster::dead_machine::figures cluster::failover::fence::figures; }
 part_fence-faults() { stories --ignored --nocapture cluster::failover::fence::never_; }
-# With this seed, the writer's machine hangs and is killed, and stays away until its pod moves.
+# With this seed, the writer's machine hangs, and then its process is killed.
 short_fence-faults() { FAULTS=1 PROCS=1 SEED=20 part_fence-faults; }
 part_false-alarms() { stories --test-threads=2 --ignored cluster::dead_machine::loss_ cluster::failover::fence::loss_ cluster::failover::handover::; }
 # One restart in each story. The parts beside it keep the cores busy.
@@ -68,7 +68,7 @@ part_faults() {
 	stories --test-threads=1 --ignored --nocapture "${with_own_part[@]/#/--skip=}"
 }
 short_faults() {
-	KILLS=10 LEAK_ROUNDS=3 STATE_FILES='Truncate: server/db/' stories --test-threads=2 --ignored --nocapture \
+	KILLS=10 LEAK_ROUNDS=2 STATE_FILES='Truncate: server/db/member.json' stories --test-threads=2 --ignored --nocapture \
 		cluster::kill::a_hundred_ leaks::killed_ cluster::state_files::each_
 }
 
