@@ -35,6 +35,8 @@ const WIDGETS: &str = "/apis/example.test/v1/namespaces/shop/widgets";
 const WITH_STATUS: [&str; 5] = ["pods", "deployments", "replicasets", "statefulsets", "customresourcedefinitions"];
 /// These releases could not seal snapshots.
 const WITHOUT_SEALED_COPY: [&str; 2] = ["34bb4f3.tar.xz", "a0c8229.tar.xz"];
+/// These have no pushed image.
+const WITHOUT_PUSHED_IMAGE: [&str; 4] = ["20c042b.tar.xz", "34bb4f3.tar.xz", "a0c8229.tar.xz", "bfa8b85.tar.xz"];
 /// The release whose version of Kubernetes this one emulates.
 const EMULATED_ARCHIVE: &str = "bfa8b85.tar.xz";
 
@@ -69,6 +71,8 @@ fn for_each_release(state: &str, prepare: impl Fn(&Cluster, &Path)) {
     assert!(!archives.is_empty(), "no archive in {directory:?} has the state {state}");
     for archive in archives {
         let (mut cluster, expected) = open(&archive, state, &prepare);
+        let has_image = !WITHOUT_PUSHED_IMAGE.iter().any(|name| archive.ends_with(name));
+        assert_eq!(expected["pushedImage"].is_object(), has_image, "whether {archive:?} records a pushed image");
         compare(&cluster, &expected);
         use_state(&cluster, &expected);
         // After the controllers have had their turn, and in whatever format this binary has written.
@@ -100,6 +104,10 @@ fn compare(cluster: &Cluster, expected: &Value) {
         for (name, object) in &expected {
             assert!(found[name] == *object, "{path} {name}:\nexpected {object}\nfound    {}", found[name]);
         }
+    }
+    for (path, content) in expected["pushedImage"].as_object().into_iter().flatten() {
+        let served = cluster.kubectl(0, &["get", "--raw", path]).unwrap();
+        assert!(*content == served, "{path}:\nexpected {content}\nfound    {served:?}");
     }
     assert_eq!(cluster.token("token"), expected["joinToken"]);
     if let Some(version) = expected.get("clusterVersion") {
@@ -152,6 +160,14 @@ fn copy_data_directory(cluster: &Cluster, state: &Path) {
     run(Command::new("cp").arg("-a").arg(state).arg(cluster.hosts[0].data_dir()));
 }
 
+/// A snapshot has only the tags of pushed images, so the manual has the administrator copy their files back.
+fn copy_pushed_files(cluster: &Cluster, state: &Path) {
+    let files = state.with_file_name("stopped/server/images");
+    if files.exists() {
+        run(Command::new("cp").arg("-a").arg(files).arg(cluster.hosts[0].data_dir().join("server")));
+    }
+}
+
 #[test]
 fn the_data_directory_of_each_release_opens_after_a_stop() {
     for_each_release("stopped", copy_data_directory);
@@ -167,6 +183,7 @@ fn the_snapshot_of_each_release_is_restored() {
     for_each_release("saved", |cluster, state| {
         let [snapshot, key] = ["cluster.snapshot", "cluster.key"].map(|name| state.join(name).display().to_string());
         cluster.hosts[0].coracle(&["snapshot", "restore", &snapshot, "--cluster-key", &key]).unwrap();
+        copy_pushed_files(cluster, state);
     });
 }
 
@@ -175,6 +192,7 @@ fn the_sealed_copy_of_each_release_is_restored_with_only_its_passphrase() {
     for_each_release("sealed", |cluster, state| {
         let [copy, passphrase] = ["cluster.sealed", "passphrase"].map(|name| state.join(name).display().to_string());
         cluster.hosts[0].coracle(&["snapshot", "restore", &copy, "--passphrase-file", &passphrase]).unwrap();
+        copy_pushed_files(cluster, state);
     });
 }
 
