@@ -100,6 +100,13 @@ async fn selectors_and_the_status_of_claims_are_validated() {
             cluster.call("PATCH", &format!("{CLAIMS}/c/status"), "application/merge-patch+json", patch).await;
         assert!(refusal.map_or(code == 200, |text| message.to_string().contains(text)), "{status}: {message}");
     }
+    let network = json!({"interfaceName": "net1", "ips": ["192.0.2.5/24"]});
+    let report =
+        json!({"status": {"devices": [{"driver": "gpu.org", "pool": "p", "device": "d", "networkData": network}]}});
+    let (code, claim) =
+        cluster.call("PATCH", &format!("{CLAIMS}/c/status"), "application/merge-patch+json", report).await;
+    assert_eq!(code, 200, "{claim}");
+    assert_eq!(claim["status"]["devices"][0]["networkData"], network);
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use coracle_apimachinery::collections::OrdSet;
 
-use super::field_table_tests::{check_test, read};
+use super::named_tests::{code_of, read};
 
 const TABLE: &str = "tests/gates.txt";
 const VERSION: &str = "src/apimachinery/kubernetes-version";
@@ -13,9 +13,19 @@ fn column(text: &str) -> (&str, &str) {
     text.split_once(' ').map_or((text, ""), |(first, rest)| (first, rest.trim_start()))
 }
 
+/// No test mentions its gate, so the row quotes the part of the test's code that shows the gate's behaviour.
+fn check_test(evidence: &str) -> Result<(), String> {
+    let (test, quote) = evidence.split_once("  ").map_or((evidence, ""), |(test, quote)| (test, quote.trim_start()));
+    match code_of(test)? {
+        Some(_) if quote.is_empty() => Err(format!("expected two spaces and a quote from the code of {test}")),
+        Some(code) if !code.contains(quote) => Err(format!("its test lacks {quote:?}")),
+        _ => Ok(()),
+    }
+}
+
 fn check_verdict(verdict: &str, evidence: &str) -> Result<(), String> {
     match (verdict, evidence) {
-        ("tested", test) => check_test("", test),
+        ("tested", test) => check_test(test),
         (_, "") => Err(format!("{verdict}: expected a verdict and its evidence")),
         ("lacks", words) if !read(DIFFERENCES)?.contains(words) => Err(format!("{DIFFERENCES} lacks {words:?}")),
         ("lacks" | "moot" | "untested", _) => Ok(()),
@@ -54,7 +64,12 @@ fn every_gate_that_is_on_has_a_verdict() {
 fn another_version_a_missing_row_and_a_row_without_evidence_are_faults() {
     let table = |rows: &str| format!("Kubernetes v1.2.3, 1 gates\n{rows}");
     assert!(faults(&table("A  GA  moot  Windows"), "v1.2.3").is_empty());
+    let tested = "A  GA  tested  src/server/gate_table_tests.rs::every_gate_that_is_on_has_a_verdict";
+    assert!(faults(&table(&format!("{tested}  read(TABLE)")), "v1.2.3").is_empty());
+    let misquoted = format!("{tested}  an undocumented difference");
     for (rows, version, expected) in [
+        (tested, "v1.2.3", "A: expected two spaces and a quote"),
+        (misquoted.as_str(), "v1.2.3", "A: its test lacks"),
         ("A  GA  moot  Windows", "v1.3.0", "the header is"),
         ("", "v1.2.3", "the header is"),
         ("A  GA  undecided", "v1.2.3", "A: undecided"),

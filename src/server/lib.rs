@@ -357,4 +357,6 @@ mod field_table_tests;
 #[cfg(test)]
 mod gate_table_tests;
 #[cfg(test)]
+mod named_tests;
+#[cfg(test)]
 mod security_page_tests;

@@ -1,13 +1,13 @@
 //! Every row in the table of defences in SECURITY.md links to a test that exists.
 
-use super::field_table_tests::{check_test, read};
+use super::named_tests::{code_of, read};
 
 /// These stories have no attribute: a list names them.
 const RUNTIME_STORIES: &str = "agent/tests/runtime/stories/";
 
 fn check_link(name: &str, path: &str) -> Result<(), String> {
     let Some(module) = path.strip_prefix(RUNTIME_STORIES).and_then(|file| file.strip_suffix(".rs")) else {
-        return check_test("", &format!("{path}::{name}"));
+        return code_of(&format!("{path}::{name}")).map(drop);
     };
     let is_listed = read(&format!("{RUNTIME_STORIES}mod.rs"))?.contains(&format!(" {module}::{name},"));
     is_listed.then_some(()).ok_or(format!("no story {name} in {path}"))

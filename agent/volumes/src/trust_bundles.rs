@@ -161,7 +161,8 @@ mod tests {
             (json!({"signerName": "a.b/c"}), None),
             (json!({"signerName": "a.b/c", "optional": true}), Some(String::new())),
         ] {
-            assert_eq!(bundles.anchors(&serde_json::from_value(source.clone()).unwrap()).ok(), expected, "{source}");
+            let source: ClusterTrustBundleProjection = serde_json::from_value(source).unwrap();
+            assert_eq!(bundles.anchors(&source).ok(), expected, "{source:?}");
         }
     }
 

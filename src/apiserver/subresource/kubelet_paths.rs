@@ -57,7 +57,13 @@ mod tests {
 
     #[test]
     fn only_known_paths_are_for_reading() {
-        for (path, subresource) in [("metrics/resource", "metrics"), ("/pods/", "pods"), ("logs/a", "log")] {
+        for (path, subresource) in [
+            ("metrics/resource", "metrics"),
+            ("/pods/", "pods"),
+            ("logs/a", "log"),
+            ("healthz", "healthz"),
+            ("configz", "configz"),
+        ] {
             assert_eq!(Path::of(path), Path::Read(Some(subresource)), "{path}");
         }
         assert_eq!(Path::of("containerLogs/d/p/c"), Path::Read(None));

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use coracle_apimachinery::kubernetes::SERIES;
 use http_body_util::{BodyExt, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use k8s_openapi::api::core::v1::{LifecycleHandler, Probe};
 use parking_lot::Mutex;
 use serde_json::{Value, from_value, json};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -95,7 +96,7 @@ async fn on_container<T>(
 }
 
 async fn probe_at(ip: Option<[u8; 4]>, port: u16, probe: Value) -> Outcome {
-    let probe = from_value(probe).unwrap();
+    let probe: Probe = from_value(probe).unwrap();
     on_container(&TestNode::new(), ip, port, async |target| check(&probe, target, Duration::from_secs(60)).await).await
 }
 
@@ -201,7 +202,7 @@ async fn a_grpc_probe_requests_the_health_of_its_service() {
 async fn a_hook_fails_only_without_a_response() {
     let (node, server, (_socket, closed)) = (TestNode::new(), Server::start(None).await, closed_port());
     let run = async |hook: Value| {
-        let hook = from_value(hook).unwrap();
+        let hook: LifecycleHandler = from_value(hook).unwrap();
         on_container(&node, Some([127, 0, 0, 1]), server.port, async |target| hooks::run(&hook, target).await).await
     };
     run(json!({"httpGet": {"port": "web", "path": "/404"}})).await.unwrap();

@@ -99,6 +99,10 @@ mod tests {
     fn a_volume_gets_the_level_of_its_containers_if_driver_and_policy_permit() {
         let (ordinary, supported) = (pod(None, &Value::Null), volume(|_| {}));
         assert_eq!(level(&ordinary, &supported).as_deref(), Some("s0:c1,c2"));
+        for mode in ["ReadWriteOncePod", "ReadWriteOnce", "ReadWriteMany"] {
+            let claimed = volume(|volume| volume.access_modes = vec![mode.to_owned()]);
+            assert_eq!(level(&ordinary, &claimed).as_deref(), Some("s0:c1,c2"), "{mode}");
+        }
         assert_eq!(level(&pod(Some("Recursive"), &Value::Null), &supported), None);
         assert_eq!(level(&pod(None, &json!({"level": "s0:c3"})), &supported), None);
         assert_eq!(level(&ordinary, &volume(|volume| volume.settings.se_linux_mount = None)), None);
