@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sys::socket::{setsockopt, sockopt};
 
@@ -84,8 +84,10 @@ impl Pair {
     /// Keeps the connection busy until, on each node, all of its packets or none take the fast path.
     #[track_caller]
     fn await_paths(&self, ends: &Ends, is_fast: [bool; 2]) {
+        let mut quiet_since = Instant::now();
         until(&format!("fast paths: {is_fast:?}"), || {
             (0..2).for_each(|node| self.node(node).run(wake_trigger));
+            ends.make_up_for(&mut quiet_since);
             let counts = self.forwarded(|| (0..ROUND_TRIPS).for_each(|_| ends.exchange(100)));
             (0..2).all(|node| if is_fast[node] { counts[node] == 0 } else { counts[node] >= 2 * ROUND_TRIPS })
         });
@@ -120,6 +122,14 @@ impl Ends {
             to.read_exact(&mut received).unwrap();
             assert!(received == sent);
         }
+    }
+
+    /// A link is busy from a thousand packets a second. On a loaded machine the other steps of a wait take so long that a fixed
+    /// number of round trips stays below that.
+    fn make_up_for(&self, quiet_since: &mut Instant) {
+        let round_trips = (4 * quiet_since.elapsed().as_millis()).min(10_000);
+        (0..round_trips).for_each(|_| self.exchange(1));
+        *quiet_since = Instant::now();
     }
 
     /// Sends more than any window in each direction.
@@ -250,8 +260,10 @@ fn a_foreign_firewall_is_a_finding_until_it_is_gone_or_the_switch_is_off() {
     let ends = pair.connect(SERVICE);
     let host = &pair.cluster.hosts[0];
     let await_finding = |is_expected: bool| {
+        let mut quiet_since = Instant::now();
         until(&format!("there is a finding: {is_expected}"), || {
             pair.node(0).run(wake_trigger);
+            ends.make_up_for(&mut quiet_since);
             (0..ROUND_TRIPS).for_each(|_| ends.exchange(100));
             host.config.findings.list().iter().any(|finding| finding.what.contains("firewall rules")) == is_expected
         });
