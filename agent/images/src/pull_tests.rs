@@ -111,7 +111,7 @@ async fn a_namespace_beyond_its_share_loses_its_unused_images_and_pulls_again() 
     use crate::{Images, LocalImages};
     let content = Content::default();
     for tag in ["1", "2", "3"] {
-        push_with(&content, tag, &[tag], json!({"Cmd": vec!["x".repeat(80); 60_000]}));
+        push_with(&content, tag, &[tag], json!({"Cmd": vec!["x".repeat(80); 1000]}));
     }
     let (registry, node) = (registry(&content, false).await, Node::new());
     let thresholds = Thresholds { minimum_age: std::time::Duration::ZERO, ..Thresholds::default() };
@@ -119,7 +119,16 @@ async fn a_namespace_beyond_its_share_loses_its_unused_images_and_pulls_again() 
     let pull = async |namespace: &str, tag: u8| {
         images.pull(namespace, &format!("{}/app:{tag}", registry.host), &[], &Progress::default()).await
     };
-    pull("a", 1).await.unwrap();
+    let first = pull("a", 1).await.unwrap();
+    // Each configuration is charged 144 kB. This leaves room for only one of them, without megabytes of real ones.
+    let filled = node.store.change(|index| {
+        let charge = index.charges.get_mut(&first.id).unwrap();
+        let mut fields = json!(charge);
+        fields["index"] = json!(fields["index"].as_u64().unwrap() + (16 << 20) - 200_000);
+        *charge = serde_json::from_value(fields).unwrap();
+        Ok(())
+    });
+    filled.unwrap();
     let other = pull("b", 2).await.unwrap();
     assert!(pull("a", 3).await.is_err_and(|error| error.to_string().contains("more than 16 MiB of configurations")));
     assert!(node.store.list().unwrap() == [other]);

@@ -111,11 +111,14 @@ impl TestNode {
 
     /// Waits, on the paused clock, until something is so.
     pub async fn until(&self, what: &str, mut is_so: impl FnMut(&Self) -> bool) {
-        for _ in 0..360_000 {
+        let begun = tokio::time::Instant::now();
+        while begun.elapsed() < Duration::from_secs(3600) {
             if is_so(self) {
                 return;
             }
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            // The polls are what a long wait costs, so they become rarer after a second.
+            let interval = (begun.elapsed() / 100).clamp(Duration::from_millis(10), Duration::from_millis(100));
+            tokio::time::sleep(interval).await;
         }
         let (calls, events) = (self.runtime.calls(), self.api.events());
         panic!("never: {what}\ncalls: {calls:#?}\nevents: {events:#?}");

@@ -107,16 +107,22 @@ async fn a_clean_stop_hands_leadership_over_and_no_request_fails() {
         let leader = cluster.leader().await;
         let other = cluster.follower().await;
         let node = cluster.node(other).clone();
+        let (stopping, stopped) = tokio::sync::watch::channel(());
         let load = tokio::spawn(async move {
-            for n in 0..300 {
+            for n in (0_u32..).take_while(|_| stopped.has_changed().is_ok()) {
                 node.txn(put(&format!("/load/{round}/{n}"), "x")).await.unwrap();
                 node.read_barrier().await.unwrap();
             }
+            node.txn(put(&format!("/load/{round}/last"), "x")).await.unwrap();
+            node.read_barrier().await.unwrap();
         });
+        eventually("the load has begun", async || cluster.get(other, &format!("/load/{round}/0")).await.is_some())
+            .await;
         cluster.stop(leader).await;
+        drop(stopping);
         load.await.unwrap();
         cluster.start(leader).await;
-        cluster.agree(&format!("/load/{round}/299"), "x").await;
+        cluster.agree(&format!("/load/{round}/last"), "x").await;
     }
     cluster.end().await;
 }
