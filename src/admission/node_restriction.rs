@@ -473,4 +473,33 @@ mod tests {
             assert_eq!(referenced_kind(&spec), Some(kind), "{spec}");
         }
     }
+
+    #[tokio::test]
+    async fn a_node_writes_only_its_own_csi_node() {
+        let backend = coracle_storage::backend::memory::backend();
+        let authorizer = coracle_auth::Authorizer::new(backend.store().clone());
+        let resolver = coracle_common::dns::resolve::Resolver::new("/dev/null".into());
+        let admission = crate::Admission::new(backend, authorizer, resolver);
+        for operation in [Operation::Create, Operation::Update, Operation::Delete] {
+            for (name, is_admitted) in [("own", true), ("other", false)] {
+                let request = Request {
+                    identity: &coracle_auth::Identity::node("own"),
+                    operation,
+                    group: "storage.k8s.io",
+                    version: "v1",
+                    resource: "csinodes",
+                    subresource: "",
+                    kind: "CSINode",
+                    namespace: "",
+                    name,
+                    object: &mut json!({ "metadata": { "name": name } }),
+                    old: None,
+                    dry_run: false,
+                    options: None,
+                    interfaces: &crate::interfaces::testing::ConfigMapsOnly,
+                };
+                assert_eq!(check(&admission.world, &request).is_ok(), is_admitted, "{operation:?} {name}");
+            }
+        }
+    }
 }

@@ -308,4 +308,31 @@ mod tests {
         let refusal = ask(pod(json!({ "cpu": "1" }))).await.unwrap_err();
         assert!(refusal.contains("more than 8 MiB together"), "{refusal}");
     }
+
+    #[tokio::test]
+    async fn only_a_claim_from_a_user_who_may_bind_claims_is_credited() {
+        let backend = memory::backend();
+        let authorizer = Authorizer::new(backend.store().clone());
+        let admission = Admission::new(backend, authorizer, Resolver::new("/dev/null".into()));
+        for (groups, is_credited) in [(&["system:masters"][..], true), (&[], false)] {
+            let request = Request {
+                identity: &Identity::in_process("x", groups),
+                operation: Operation::Create,
+                group: DEVICES_GROUP,
+                version: "v1",
+                resource: "resourceclaims",
+                subresource: "",
+                kind: "ResourceClaim",
+                namespace: "a",
+                name: "c",
+                object: &mut json!({}),
+                old: None,
+                dry_run: false,
+                options: None,
+                interfaces: &ConfigMapsOnly,
+            };
+            let stored = Stored { world: &admission.world, request: &request };
+            assert_eq!(devices::Lookup::is_credited(&stored, "p", "u"), is_credited, "{groups:?}");
+        }
+    }
 }

@@ -202,4 +202,22 @@ mod tests {
         ended.apply(&Delta { old: Some(pod(9, "Failed")), new: None });
         assert_eq!(excess(&ended), [false, true, false, false]);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_without_a_node_goes_when_it_is_deleted_or_its_node_has_stayed_away() {
+        let model = crate::testing::Model::led_by(|term| start(term, 10));
+        model.lock().store.merge("nodes", "", "present", &json!({}));
+        for (name, pod) in [
+            ("deleted", json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}})),
+            ("orphaned", json!({"spec": {"nodeName": "gone"}})),
+            ("running", json!({"spec": {"nodeName": "present"}})),
+            ("waiting", json!({})),
+        ] {
+            model.lock().store.merge("pods", "n", name, &pod);
+        }
+        tokio::time::sleep(QUARANTINE_PERIOD / 2).await;
+        assert_eq!(model.lock().pods(), ["orphaned", "running", "waiting"]);
+        tokio::time::sleep(QUARANTINE_PERIOD).await;
+        assert_eq!(model.lock().pods(), ["running", "waiting"]);
+    }
 }

@@ -185,6 +185,7 @@ mod tests {
             ("a restore in place", server(2, 1, "a", (21, 21)), Some(1)),
             ("a reinstallation", server(2, 2, "a", (21, 21)), Some(1)),
             ("a lasting recovery elsewhere", server(2, 2, "b", (21, 29)), Some(1)),
+            ("a recovery elsewhere that has not yet outlasted a week", server(2, 2, "b", (21, 28)), None),
             ("a peer", server(1, 2, "b", (1, 21)), Some(1)),
             ("a peer that is cut off", Head { revision: Some(3), ..server(1, 2, "b", (1, 90)) }, Some(0)),
             ("an unknown server without a catalog", legacy("9", 21), None),

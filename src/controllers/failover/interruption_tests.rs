@@ -328,3 +328,21 @@ async fn a_pod_that_cannot_be_deleted_holds_back_no_other() {
     let world = refusing(&["DELETE"]).await;
     assert_eq!(PODS.map(|pod| world.lock().has_moved(pod)), [false, true]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_machine_without_pods_becomes_not_ready_before_the_grace_period_ends() {
+    let mut world = World::new(Trial::default(), Return::AfterMove);
+    PODS.into_iter().for_each(|pod| world.store.remove("pods", pod));
+    renew(&mut world.store, LOST, &OrdSet::new());
+    let world = Arc::new(Mutex::new(world));
+    tokio::spawn(lead(Trial::default(), world.clone()));
+    let mut readiness = Vec::new();
+    for _ in 0..5 {
+        sleep(RENEWAL_INTERVAL).await;
+        let mut world = world.lock();
+        renew(&mut world.store, OTHER, &OrdSet::new());
+        readiness.push(world.is_ready());
+    }
+    // The failover is due after 15 seconds, and the grace period of the node lifecycle ends after 50.
+    assert_eq!([readiness[1], readiness[4]], [true, false]);
+}

@@ -108,6 +108,11 @@ fn only_pods_without_state_of_a_workload_that_may_surge_leave_early() {
     let large = json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": "5"}}}]});
     for (extra, seconds, reason) in [
         (json!({"volumes": [{"name": "v", "emptyDir": {}}]}), Some(15), "failover-after"),
+        (json!({"volumes": [{"name": "v", "configMap": {}}]}), Some(15), "failover-after"),
+        (json!({"volumes": [{"name": "v", "secret": {}}]}), Some(15), "failover-after"),
+        (json!({"volumes": [{"name": "v", "downwardAPI": {}}]}), Some(15), "failover-after"),
+        (json!({"volumes": [{"name": "v", "projected": {}}]}), Some(15), "failover-after"),
+        (json!({"volumes": [{"name": "v", "image": {}}]}), Some(15), "failover-after"),
         (json!({"volumes": [{"name": "v", "hostPath": {"path": "/"}}]}), Some(315), "host path"),
         (json!({"volumes": [{"name": "v", "nfs": {"server": "s", "path": "/"}}]}), Some(315), "other storage"),
         (json!({"resourceClaims": [{"name": "gpu", "resourceClaimName": "gpu"}]}), Some(315), "resource claim"),

@@ -1,4 +1,5 @@
 use super::*;
+use crate::testing::Model;
 use coracle_apimachinery::client::object::parse;
 use coracle_apimachinery::client::resource::PODS;
 
@@ -154,4 +155,57 @@ async fn another_version_replaces_a_watch_although_discovery_is_incomplete() {
         watch(api.informers(), &HashSet::from([resource]), false, &watched, &queue, &graph);
     }
     assert!(watched.lock().keys().eq([&next]));
+}
+
+/// The running collector, and the pod `owner` with one dependent for each list of finalizers.
+async fn running(dependents: &[(&str, &[&str])]) -> Arc<Mutex<Model>> {
+    let model = Model::led_by(|term| start(term, &Discovery::new(term.api("discovery"))));
+    model.lock().store.merge("pods", "n", "owner", &json!({"metadata": {"uid": "owner"}}));
+    let owners =
+        json!([{"apiVersion": "v1", "kind": "Pod", "name": "owner", "uid": "owner", "blockOwnerDeletion": true}]);
+    for (name, finalizers) in dependents {
+        let pod = json!({"metadata": {"ownerReferences": owners, "finalizers": finalizers}});
+        model.lock().store.merge("pods", "n", name, &pod);
+    }
+    tokio::time::sleep(RESYNC_INTERVAL / 4).await;
+    assert_eq!(model.lock().deletions, []);
+    model
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_dependents_of_a_removed_owner_are_deleted_as_their_own_finalizers_say() {
+    let model = running(&[("a", &[]), ("b", &[ORPHAN]), ("c", &[FOREGROUND])]).await;
+    model.lock().store.remove("pods", "owner");
+    tokio::time::sleep(RESYNC_INTERVAL / 4).await;
+    let model = model.lock();
+    let mut policies: Vec<_> = model
+        .deletions
+        .iter()
+        .map(|(name, options)| (&**name, options["propagationPolicy"].as_str().unwrap()))
+        .collect();
+    policies.sort_unstable();
+    assert_eq!(policies, [("a", "Background"), ("b", "Orphan"), ("c", "Foreground")]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_owner_in_foreground_deletion_loses_its_dependents_and_then_its_finalizer() {
+    let model = running(&[("a", &[])]).await;
+    let deletion = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": [FOREGROUND]}});
+    model.lock().store.merge("pods", "n", "owner", &deletion);
+    tokio::time::sleep(RESYNC_INTERVAL / 4).await;
+    let model = model.lock();
+    assert_eq!(model.pods(), ["owner"]);
+    let owner = model.store.get("pods", "owner").unwrap();
+    assert!(owner["metadata"]["finalizers"][0].is_null(), "{owner}");
+}
+
+#[tokio::test]
+async fn a_dependent_is_not_judged_by_its_successor_of_the_same_name() {
+    let owners = json!([{"apiVersion": "v1", "kind": "Pod", "name": "owner", "uid": "owner"}]);
+    for (uid, is_judged) in [("a", true), ("successor", false)] {
+        let live = json!({"metadata": {"uid": uid, "ownerReferences": owners}});
+        // The search for its owner fails, and so shows that it has begun.
+        let (garbage, _) = collector(vec![(200, live.to_string()), (500, "{}".to_owned())]);
+        assert_eq!(garbage.reconcile_dependent("a").await.is_err(), is_judged, "{uid}");
+    }
 }

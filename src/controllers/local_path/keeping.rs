@@ -218,4 +218,30 @@ mod tests {
         let removal: Removal = serde_json::from_str("{}").unwrap();
         assert_eq!(loss(removal.fate), Some("its node runs an earlier release"));
     }
+
+    #[tokio::test]
+    async fn a_released_volume_follows_the_recorded_choice_of_its_claim_or_else_its_class() {
+        use coracle_apimachinery::client::resource::{NODES, STORAGE_CLASSES};
+
+        let (api, events, _) = crate::testing::scripted(Vec::new());
+        let [claims, volumes, classes, nodes] =
+            [&PERSISTENT_VOLUME_CLAIMS, &PERSISTENT_VOLUMES, &STORAGE_CLASSES, &NODES]
+                .map(|kind| api.informers().of(kind));
+        let class = json!({"metadata": {"annotations": {KEEP: "false"}}, "provisioner": "p"});
+        crate::testing::cache(&api, &STORAGE_CLASSES, "scratch", class);
+        let (creation, repeats, copies, last_claims) = Default::default();
+        let provisioner =
+            Provisioner { api, events, claims, volumes, classes, nodes, creation, repeats, copies, last_claims };
+        for (annotations, class, is_kept) in [
+            (json!({}), "usual", true),
+            (json!({}), "scratch", false),
+            (json!({CLAIM_CHOICE: "false"}), "usual", false),
+            (json!({CLAIM_CHOICE: "true"}), "scratch", true),
+        ] {
+            let volume =
+                json!({"metadata": {"name": "v", "annotations": annotations}, "spec": {"storageClassName": class}});
+            let origin = provisioner.origin(&serde_json::from_value(volume).unwrap());
+            assert_eq!(origin.is_some(), is_kept, "{annotations} {class}");
+        }
+    }
 }

@@ -129,4 +129,15 @@ mod tests {
         assert_eq!(corrected(gone, &[&older, &newer]), good);
         assert_eq!(corrected(BackupStatus::default(), &[]), BackupStatus::default());
     }
+
+    #[test]
+    fn only_the_newest_backup_stays_the_parent_of_the_next() {
+        let [older, newer] = ["06-01T03", "06-02T03"].map(|time| backup(time, Consistent));
+        let parent_after = |parent: &Backup| {
+            corrected(BackupStatus { parent: Some(parent.id.clone()), ..BackupStatus::default() }, &[&older, &newer])
+                .parent
+        };
+        assert_eq!(parent_after(&newer), Some(newer.id.clone()));
+        assert_eq!(parent_after(&older), None);
+    }
 }

@@ -5,10 +5,12 @@
 //! | --- | --- |
 //! | here | the operations, and what must hold after them |
 //! | `neighbours` | what other namespaces and nodes can do to a backup, and to its cost |
+//! | `choice` | which backup a restore may take, and what it reports about it |
 //! | `leader` | the terms |
 //! | `world` | the model of the cluster, and what must hold after every request |
 //! | `disk`, `snapshots` | its nodes and repository |
 
+mod choice;
 mod disk;
 mod leader;
 mod neighbours;

@@ -27,7 +27,7 @@ use crate::volume::Outcome;
 const ENDLESS_HOOK: &str = r#""stage":{"namespace":"first""#;
 const ENDLESS_UPLOAD: &str = "--host=first";
 
-struct Site(Arc<Mutex<World>>);
+pub struct Site(Arc<Mutex<World>>);
 
 impl World {
     /// Adds claims with volumes on `n1`, each with its pod.
@@ -51,7 +51,7 @@ impl Site {
         Self::start(world, testing::settings())
     }
 
-    fn unscheduled(world: World) -> Self {
+    pub fn unscheduled(world: World) -> Self {
         Self::start(world, Settings { schedule: None, ..testing::settings() })
     }
 
@@ -63,7 +63,7 @@ impl Site {
     }
 
     /// Returns the status at its end, or after a minute.
-    async fn perform(&self, order: &Order) -> Status {
+    pub async fn perform(&self, order: &Order) -> Status {
         let name = format!("{}-x{}", order.kind(), self.0.lock().requests);
         self.0.lock().store.merge("configmaps", NAMESPACE, &name, &order.config_map(Some(&name)));
         let status = |world: &World| -> Status {
