@@ -29,7 +29,9 @@ impl Embedded {
     pub(crate) fn pod_cgroups(&self, uids: &[String]) -> Vec<String> {
         let state = self.inner.state.lock();
         let configs = state.sandboxes.values().map(|sandbox| &sandbox.record.config);
-        configs.filter(|it| uids.contains(&it.metadata.uid)).map(|it| it.linux.cgroup_parent.clone()).collect()
+        let paths = configs.filter(|it| uids.contains(&it.metadata.uid)).map(|it| it.linux.cgroup_parent.clone());
+        // A sandbox of an earlier boot has no cgroup, and its empty path would mean the root of the hierarchy.
+        paths.filter(|path| !path.is_empty()).collect()
     }
 
     /// Freezes the cgroups of pods for at most `limit`. Blocks.

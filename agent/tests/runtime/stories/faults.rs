@@ -212,3 +212,23 @@ pub async fn a_pause_ends_when_the_pipe_to_its_guard_closes() {
     drop(paused);
     node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
 }
+
+pub async fn a_pod_is_paused_after_a_reboot() {
+    let mut node = Node::new().await;
+    let mut pod = node.pod();
+    let (earlier, _) = node.run(&pod, &node.script("sleep 1000")).await;
+    node.runtime.stop_pod_sandbox(&earlier).await.unwrap();
+    purge(&node.run_dir(), &node.name);
+    node.restart().await;
+    assert_eq!(node.runtime.pod_sandbox_status(&earlier).await.unwrap().state, PodSandboxState::NotReady);
+
+    pod.metadata.attempt = 1;
+    let (sandbox, _) = node.run(&pod, &node.script("sleep 1000")).await;
+    let mut paused = node.runtime.pause_pods(std::slice::from_ref(&pod.metadata.uid), WAIT_TIMEOUT * 10).unwrap();
+    assert!(paused.is_intact());
+    // A pause of no cgroup at all would stay intact.
+    drop(paused.take_switch());
+    eventually("the guard thaws the pod", async || !paused.is_intact()).await;
+    drop(paused);
+    node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
+}

@@ -57,6 +57,7 @@ stories![
     faults::a_failed_sandbox_leaves_nothing,
     faults::many_pods_at_once,
     faults::a_pause_ends_when_the_pipe_to_its_guard_closes,
+    faults::a_pod_is_paused_after_a_reboot,
     userns::root_inside_is_nobody_outside,
     userns::files_belong_to_the_pods_ids,
     userns::an_unmasked_proc_changes_nothing_of_the_host,
