@@ -17,6 +17,8 @@ pub struct ApiStatus {
     /// The status the API is known to have, and the version of the pod that showed it.
     shown: Arc<PodStatus>,
     version: u64,
+    /// The version that the watch has delivered last. It lags behind `version` after a write.
+    watched: u64,
     /// Being written.
     sent: Option<PodStatus>,
     /// Answered by the API, which shows something else all the same: writing it again would change nothing.
@@ -38,6 +40,7 @@ impl ApiStatus {
         Self {
             shown: Arc::new(pod.and_then(|pod| pod.status.clone()).unwrap_or_default()),
             version: pod.map_or(0, version),
+            watched: pod.map_or(0, version),
             sent: None,
             answered: None,
             retry: Backoff::new(Duration::from_millis(200), Duration::from_secs(30)),
@@ -49,6 +52,14 @@ impl ApiStatus {
     /// The API shows this now. What is older than our own last write says nothing new.
     pub fn see(&mut self, pod: Option<&Pod>) {
         let version = pod.map_or(self.version, version);
+        // The watch goes back only when a snapshot was restored, which has undone the later writes.
+        if version < self.watched {
+            self.version = version;
+            self.answered = None;
+        }
+        if pod.is_some() {
+            self.watched = version;
+        }
         if version < self.version {
             return;
         }
@@ -159,6 +170,21 @@ mod tests {
         assert!(api.is_settled(&wanted), "our own write comes back");
         api.see(Some(&pod("3", "Unknown", "Burstable")));
         assert!(api.next(&wanted, now).is_some(), "somebody else has written");
+    }
+
+    #[tokio::test]
+    async fn a_status_that_a_restore_has_undone_is_written_again() {
+        let now = Instant::now();
+        let (saved, later) = (pod("1", "Pending", "Burstable"), pod("2", "Running", "Burstable"));
+        let wanted = later.status.clone().unwrap();
+        let mut api = ApiStatus::new(Some(&saved));
+        assert!(api.next(&wanted, now).is_some());
+        api.answer(Ok(Some(later.clone())), now);
+        api.see(Some(&saved));
+        assert!(api.is_settled(&wanted), "the watch only lags");
+        api.see(Some(&later));
+        api.see(Some(&saved));
+        assert_eq!(api.next(&wanted, now), Some((saved.status.unwrap(), wanted)));
     }
 
     #[tokio::test]
