@@ -21,6 +21,8 @@ pub struct Cluster {
     pub switch: Switch,
     /// The switch stands for the Internet, see [`Cluster::internet`].
     is_public: bool,
+    /// The namespaces of the hosts in the order of their ports. Stories may reorder `hosts`.
+    ports: Vec<String>,
     dir: Arc<tempfile::TempDir>,
 }
 
@@ -46,7 +48,7 @@ impl Cluster {
 
     pub fn empty() -> Cluster {
         let dir = tempfile::Builder::new().prefix("coracle-cluster-").tempdir().unwrap();
-        Cluster { hosts: Vec::new(), switch: Switch::new(), is_public: false, dir: Arc::new(dir) }
+        Cluster { hosts: Vec::new(), switch: Switch::new(), is_public: false, ports: Vec::new(), dir: Arc::new(dir) }
     }
 
     /// No machines yet, on a network with public addresses, to which [sites](super::sites) connect.
@@ -62,7 +64,7 @@ impl Cluster {
         let address = if self.is_public { sites::public(number) } else { Ipv4Addr::new(10, 80, 0, number) };
         let index = self.add_unplugged(role, flags, address);
         let host = &self.hosts[index];
-        self.switch.plug(port(index), &host.namespace);
+        self.switch.plug(self.port(index), &host.namespace);
         host.namespace.bring_up(address);
         if self.is_public {
             sites::add_default_route(host);
@@ -83,6 +85,7 @@ impl Cluster {
         std::fs::create_dir(&dir).unwrap();
         let mut host = Host::new(&name, role, address, Arc::new(Namespace::new()), &dir);
         host.flags = flags.iter().map(ToString::to_string).collect();
+        self.ports.push(host.namespace.to_string());
         self.hosts.push(host);
         self.hosts.len() - 1
     }
@@ -230,7 +233,7 @@ impl Cluster {
     }
 
     pub fn weather(&self, from: usize, to: usize, weather: Weather) {
-        self.switch.set(port(from), port(to), weather);
+        self.switch.set(self.port(from), self.port(to), weather);
     }
 
     /// Gives a stopped host another address.
@@ -255,10 +258,19 @@ impl Cluster {
     pub fn fetch(&self, host: usize, url: &str) -> Result<String, String> {
         fetch(self.hosts[host].command("curl"), url)
     }
+
+    fn port(&self, host: usize) -> Port {
+        let namespace = self.hosts[host].namespace.to_string();
+        let position = self.ports.iter().position(|name| *name == namespace).unwrap();
+        Port::try_from(position + 1).unwrap()
+    }
 }
 
-fn port(host: usize) -> Port {
-    Port::try_from(host + 1).unwrap()
+impl Drop for Cluster {
+    /// The logs must be read before the first machine ends, or they show only that loss.
+    fn drop(&mut self) {
+        self.hosts.iter_mut().for_each(Host::show_log_of_failure);
+    }
 }
 
 /// Another address for a host.

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::import_postgres;
 use crate::assert_eventually;
+use crate::environment::number;
 use crate::harness::Server;
 use crate::image::ImageFiles;
 
@@ -57,7 +58,7 @@ fn store(server: &Server) -> PathBuf {
 }
 
 #[test]
-fn postgresql_keeps_every_committed_row_through_five_restarts() {
+fn postgresql_keeps_every_committed_row_through_restarts() {
     let server = Server::start(&[]);
     import_postgres(&server);
     let env = [("PGDATA", "/store/data"), ("POSTGRES_USER", "shop"), ("POSTGRES_PASSWORD", "secret")];
@@ -69,7 +70,7 @@ fn postgresql_keeps_every_committed_row_through_five_restarts() {
     deploy(&server, container, &json!({"runAsUser": 999}));
     let file = store(&server).join("confirmed");
     let confirmed = || std::fs::read_to_string(&file).unwrap_or_default();
-    for round in 0..=5 {
+    for round in 0..=number("RESTARTS", 5) {
         if round > 0 {
             restart(&server, round);
         }

@@ -48,6 +48,7 @@ pub struct Machine {
     pub namespace: Arc<Namespace>,
     pub dir: PathBuf,
     child: Option<Child>,
+    has_shown_log: bool,
 }
 
 impl Machine {
@@ -65,6 +66,7 @@ impl Machine {
             namespace,
             dir: dir.to_owned(),
             child: None,
+            has_shown_log: false,
         }
     }
 
@@ -280,15 +282,21 @@ impl Machine {
         run(Command::new("kill").arg(child.id().to_string()));
         assert!(child.wait().unwrap().success(), "{}: {}", self.name, self.log());
     }
-}
 
-impl Drop for Machine {
-    fn drop(&mut self) {
-        if std::thread::panicking() && self.role != Role::Client {
+    /// Prints the end of its log, once, if the story is failing.
+    pub fn show_log_of_failure(&mut self) {
+        if std::thread::panicking() && self.role != Role::Client && !self.has_shown_log {
+            self.has_shown_log = true;
             let log = self.log();
             let lines: Vec<&str> = log.lines().collect();
             eprintln!("--- the end of {}'s log\n{}", self.name, lines[lines.len().saturating_sub(40)..].join("\n"));
         }
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        self.show_log_of_failure();
         // Uninstall cannot find a process that has not locked its data directory yet, or whose disk is unmounted.
         drop(self.child.take().map(Background));
         run_dir::assert_no_leaks(run_dir::uninstall(&self.data_dir()).as_slice());

@@ -28,6 +28,8 @@ macro_rules! assert_eventually {
 /// A cheap attempt is repeated often. One that starts a process backs off, and may miss a state that lasts less than a second.
 pub fn eventually<T>(timeout: Duration, attempt: &mut dyn FnMut() -> Result<T, String>) -> Result<T, String> {
     let begin = Instant::now();
+    // The quickest attempt shows the cost, because a busy machine delays the others.
+    let mut cost = Duration::MAX;
     loop {
         let attempt_begin = Instant::now();
         let result = attempt();
@@ -35,7 +37,8 @@ pub fn eventually<T>(timeout: Duration, attempt: &mut dyn FnMut() -> Result<T, S
             return result;
         }
         // The attempts take a twentieth of the time, unless that would prolong the wait by more than half.
-        let delay = (attempt_begin.elapsed() * 20).min(begin.elapsed() / 2);
+        cost = cost.min(attempt_begin.elapsed());
+        let delay = (cost * 20).min(begin.elapsed() / 2);
         std::thread::sleep(delay.clamp(MIN_DELAY, MAX_DELAY));
     }
 }

@@ -109,7 +109,8 @@ fn others_are_served(server: &Server, token: &str, control: &Control, order: Ord
     let credential = client::credential(&server.kubeconfig());
     let succeeds =
         |headers: &'static [(&'static str, &'static str)], method: Method, path: &str, body: Option<&Value>| {
-            let mut client = Client::new(credential.clone(), server.api());
+            // From loopback like the load, so that the callers compete with it for connections.
+            let mut client = Client::new(credential.clone(), ([127, 0, 0, 1], 6443).into());
             client.timeout = Duration::from_secs(60);
             client.headers = headers;
             let response = server.namespace.network().run(|| client::block_on(client.call(method, path, body)));

@@ -39,7 +39,10 @@ part_volumes() { stories --test-threads=2 "${with_restic[@]}"; }
 tools_for_short_volumes() { install_restic; install_packages sqlite3; }
 short_volumes() { stories --test-threads=2 volumes::backups::a_busy_application_ volumes::disasters::the_volume_backup_of_each_release_; }
 tools_for_volume-faults() { tools_for_volumes; }
-part_volume-faults() { stories --test-threads=1 --ignored --nocapture volumes::faults:: volumes::damage:: volumes::disasters::; }
+part_volume-faults() {
+	step stories --test-threads=1 --ignored --nocapture volumes::faults:: volumes::damage:: volumes::disasters::
+	RESTARTS=20 stories database::updates::postgresql_
+}
 tools_for_short_volume-faults() { tools_for_short_volumes; }
 short_volume-faults() { KILLS=2 stories --ignored --nocapture volumes::faults::kills_; }
 
