@@ -109,7 +109,7 @@ fn each_semaphore_has_a_reason_not_to_be_a_fair_lane() {
     assert_eq!(
         found,
         listed.map(|(file, _reason)| file),
-        "use coracle_tasks::fair::Lane, and add it to docs/sharing.md"
+        "use coracle_tasks::fair::Lane; docs/limits.md lists the queues that users can fill"
     );
 }
 

@@ -1,6 +1,14 @@
 //! What nodes and the leader exchange so that the pods of a dead machine are replaced early.
 //!
-//! `tests/models/fence.pml` is the model of the fence, and docs/architecture.md has its argument.
+//! The fence compares no clocks. Its times never adapt to slow hardware, because the node and the leader must agree on them.
+//! `tests/models/fence.pml` checks these rules:
+//!
+//! - The node feeds the watchdog only after a renewal within [`RENEWAL_TIMEOUT`], and a new process opens it only after one. The
+//!   machine is therefore reset before [`FencedPods::expiry`], provided that it does not stall between checking the time and feeding.
+//! - The leader marks a pod with [`FENCE_EXPIRED`], reads the lease again, and deletes the pod only if the lease is unchanged.
+//!   A node renews its lease, reads the pod, and starts it only if it is unmarked.
+//! - A file in the pod's directory makes every later agent process check for that mark, whatever its settings.
+//! - The leader trusts only the list in the Lease, not the annotations of pods.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Refuses a start that would take what another instance of the machine owns. `docs/instances.md` lists what that is.
+//! Refuses a start that would take the network namespace or the kubeconfig of another instance on the machine.
 
 use std::path::Path;
 

@@ -4,6 +4,8 @@
 //! scheduler), losing it ends the term. All reads come from informers' caches, all writes go through the
 //! API under the controller's own service account.
 //!
+//! Even a brief lapse of the leader's lease ends the term, because controllers must not judge nodes without a majority.
+//!
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |

@@ -12,6 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::lock::DataDirLock;
 
+/// How long `coracle show-config` may take. It needs neither a sync nor the network, so slow disks and links add nothing.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const BUSY_DELAY: Duration = Duration::from_millis(200);

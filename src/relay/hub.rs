@@ -2,6 +2,8 @@
 //!
 //! A datagram names only its destination. The hub replaces that name with the one under which the connection was authenticated,
 //! and opens no connection itself, so it can reach nothing but the nodes that have connected to it.
+//!
+//! Hubs do not forward to each other, and admit nodes by their own server's copy of the store, so the relay needs no leader.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Sharing among owners, such as namespaces, users or nodes. `docs/sharing.md` lists what is shared.
+//! Sharing among owners, such as namespaces, users or nodes. `docs/limits.md` lists the queues that users can fill.
 //!
 //! There are two rules. Owners that wait are served in [`Rotation`]. An owner gets another place only while it holds fewer than are
 //! free, so the first gets half of them, the second a quarter, and the last place goes to an owner that has none.

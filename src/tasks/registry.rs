@@ -121,7 +121,8 @@ registry! {
 }
 
 registry! {
-    /// A task that holds state which only a new process can rebuild.
+    /// A task that holds state which only a new process can rebuild. It must not interpret API objects, because an object that
+    /// makes it fail would end the next process too.
     Critical {
         /// Proposals and reads in flight, and the view of who leads.
         Consensus = "consensus",

@@ -58,7 +58,8 @@ pub struct Plan {
     pub allow_downgrade: bool,
     /// How often the direction was set; a machine's failure in an earlier round does not count.
     pub round: u32,
-    /// Seconds that a machine has to become healthy.
+    /// Seconds that a machine has to become healthy. It never adapts to slow hardware, because the machine, its guard and the
+    /// leader must agree on it.
     pub trial_timeout: u64,
     /// Seconds between the end of the upgrade and the rise of the cluster version.
     pub rollback_window: u64,

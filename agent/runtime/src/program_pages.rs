@@ -23,7 +23,8 @@ static USERFAULTFD: LazyLock<nix::Result<OwnedFd>> = LazyLock::new(open_userfaul
 
 /// Locks the pages that are or become resident; none is read in for it. Needs no cgroup controller.
 ///
-/// The start touches most of the program, so the locked set is emptied once more afterwards.
+/// The start touches most of the program, so the locked set is emptied once more afterwards. Rarely used code, such as an
+/// election, may therefore have to be read from the disk again.
 pub async fn lock_those_in_use() {
     coracle_tasks::spawn_blocking(|| for_each_range(lock));
     tokio::time::sleep(START).await;

@@ -21,7 +21,8 @@ use coracle_common::join::holder::{Boot, HOLDER_PATH, HolderRequest, HolderRespo
 use coracle_kubelet::node::metering::Metering;
 use serde::{Deserialize, Serialize};
 
-/// Three periods of a node's lease.
+/// Three periods of a node's lease. Neither this nor the timeouts below adapt to a slow link, so that an outage cannot pass for an
+/// expired lease.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
 /// How long a silent network delays the pods of a machine that is not in doubt.
 const START_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,6 +1,6 @@
 //! What a node writes must not decide for others. Upstream's NodeRestriction confines a node to its own objects; this confines the
 //! fields in them that other nodes and controllers act on. Only changes are checked, so stored values never block a node.
-//! `docs/rights.md` lists all fields, including those that remain the node's choice.
+//! `docs/access.md` lists the rules, and what remains the node's choice.
 
 mod addresses;
 mod mirror;

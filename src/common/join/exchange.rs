@@ -24,6 +24,7 @@ use crate::dns::resolve::Resolver;
 /// exchange of its own.
 pub const MAX_SECRETS: usize = 4;
 const PROTOCOL: &[u8] = b"coracle join 1";
+/// It allows for round trips of several seconds, and the machine repeats an exchange that has timed out.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A value that both ends of one TLS session share, and no other session has.

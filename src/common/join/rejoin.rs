@@ -23,6 +23,7 @@ pub const SERVER_PATH: &str = "/coracle/v1/join/rejoin-server";
 pub const SUCCESSION_PATH: &str = "/coracle/v1/join/succession";
 /// Rotations that a machine may miss; webpki accepts at most six intermediates.
 pub const MAX_SUCCESSION: usize = 5;
+/// It allows for round trips of several seconds, and the machine repeats an attempt that has timed out.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Why a server did not take a member back.

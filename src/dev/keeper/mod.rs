@@ -64,7 +64,8 @@ struct Keeper {
     api_port: u16,
 }
 
-/// Runs until the cluster is stopped. Standard input is the locked `keeper.lock`.
+/// Runs until the cluster is stopped. Standard input is the locked `keeper.lock`. Because the lock is inherited, no command can
+/// overlook a keeper that is still starting.
 pub(crate) fn run(cluster: &Cluster) -> Result<(), DevError> {
     detach(cluster)?;
     let record = cluster.record()?;

@@ -1,4 +1,4 @@
-//! Deadlines that follow the round trip and the progress of a TCP connection. docs/deadlines.md lists their uses.
+//! Deadlines that follow the round trip and the progress of a TCP connection.
 //!
 //! A ping or a response waits behind all data that its connection has queued, which takes minutes on a thin link. So these deadlines
 //! count only the time in which no data moves. The kernel is consulted only when a wait is already long.

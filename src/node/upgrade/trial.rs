@@ -25,7 +25,7 @@ use crate::{process, restart};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a binary must stay healthy before it is installed.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// How long `coracle version` may take.
+/// How long `coracle version` may take. It needs neither a sync nor the network, so slow disks and links add nothing.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an agent needs its link to become Ready.
 const LINK_TIME: Duration = Duration::from_secs(30);

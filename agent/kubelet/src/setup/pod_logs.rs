@@ -39,7 +39,7 @@ pub fn folder(root: &Path, pod_dir: &Path, pod: &Pod) -> PathBuf {
 }
 
 /// Chooses and claims the folder for a new sandbox: the one that the pod has, else one in `root`, else one in `fallback`.
-/// A folder behind a link is passed over.
+/// A folder behind a link is passed over, because the pod of a log collector could have planted the link.
 ///
 /// # Errors
 /// What the file system says.

@@ -25,7 +25,8 @@ use crate::network::on_thread;
 use crate::nft::Family;
 use crate::{NetworkError, names};
 
-/// How long the address is held after [`FloatingAddress::renew`].
+/// How long the address is held after [`FloatingAddress::renew`]. It never adapts to a slow link: the holder and the leader must
+/// agree on it, and the servers share one network segment.
 pub const LEASE: Duration = Duration::from_millis(1200);
 /// A probe is sent twice, each time followed by this wait. Every move takes that much longer; a slower machine is found later by
 /// its claims.

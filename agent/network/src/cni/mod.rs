@@ -1,4 +1,4 @@
-//! Pods on the network of CNI plug-ins. `docs/cni.md` describes the behaviour.
+//! Pods on the network of CNI plug-ins. `docs/networking.md` describes the behaviour.
 //!
 //! With `--flannel-backend none` the first usable configuration takes the node over, and a file records that. The node does not fall
 //! back when the configuration disappears: plug-ins remove theirs while they restart, and pods would escape their policies.

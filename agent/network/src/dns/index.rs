@@ -75,7 +75,7 @@ pub struct Endpoint {
 pub enum Answer {
     /// The name does not exist.
     NoName,
-    /// The name exists; nothing of that type may be there.
+    /// The name exists; nothing of that type may be there. Unlike in CoreDNS, a mere parent of names exists too (RFC 8020).
     Data(Vec<Data>),
     /// The name is another one's alias.
     Alias(String),

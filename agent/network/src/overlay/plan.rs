@@ -284,7 +284,8 @@ pub fn desired(own: &Own, nodes: &OrdMap<String, Node>) -> Desired {
     out
 }
 
-/// Whether the rest of the cluster's range is unreachable. A private cluster may share it with networks behind its router.
+/// Whether the rest of the cluster's range is unreachable, so that no packet for an encrypted peer takes the default route.
+/// A private cluster may share the range with networks behind its router.
 fn is_sealed(own: &Own, out: &Desired, has_ranges: bool) -> bool {
     match own.backend {
         OverlayBackend::WireguardNative => true,

@@ -1,4 +1,4 @@
-//! NetworkPolicy: policies, pods and namespaces in, one nftables table out. `docs/network-policy.md` describes the behaviour.
+//! NetworkPolicy: policies, pods and namespaces in, one nftables table out. `docs/networking.md` describes the behaviour.
 //!
 //! | module | what it holds |
 //! | --- | --- |
