@@ -7,6 +7,7 @@ import select
 import signal
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -55,13 +56,15 @@ def leaked_mounts() -> list[str]:
     return [target for target in targets if target.startswith("/run/coracle/") and os.path.lexists(target)]
 
 
-def children() -> list[int]:
-    found = []
+def descendants() -> list[int]:
+    children = defaultdict(list)
     for stat in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError, IndexError):
             parent = stat.read_bytes().rpartition(b")")[2].split()[1]
-            if int(parent) == os.getpid():
-                found.append(int(stat.parent.name))
+            children[int(parent)].append(int(stat.parent.name))
+    found = children.pop(os.getpid(), [])
+    for process in found:
+        found.extend(children.pop(process, []))
     return found
 
 
@@ -76,19 +79,24 @@ def reap() -> bool:
 
 
 def kill_descendants() -> None:
-    """The children of a killed process become children of this one, so each round reaches the next generation."""
+    """Repeats, because a process can fork between the scan and the signal."""
     # A process that waits for a stalled disk cannot be killed.
     deadline = time.monotonic() + CLEANUP_SECONDS
     while reap() and time.monotonic() < deadline:
-        for child in children():
-            os.kill(child, signal.SIGKILL)
+        for process in descendants():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(process, signal.SIGKILL)
         time.sleep(0.01)
+
+
+def ignore_interruptions() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
 
 def stop(child: int) -> None:
     """Gives an interrupted command the time to remove its hosts."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    ignore_interruptions()
     with contextlib.suppress(ProcessLookupError):
         handle = os.pidfd_open(child)
         os.kill(child, signal.SIGTERM)
