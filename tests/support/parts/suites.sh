@@ -33,14 +33,14 @@ side_by_side() { tests/support/side-by-side "$run" "$part" "$@"; } # how many at
 
 # Runs each selected test of a program as a job of its own.
 each_test() { # package folder, main file below it, arguments of the test program
-	local folder=$1 program argument at_most=() options=''
+	local folder=$1 program argument at_most=() nocapture=''
 	program=$(test_program "$(realpath --relative-to=. "$folder/$2")")
 	shift 2
 	require_tests "$program" "$@"
 	for argument; do
 		case $argument in
 		--test-threads=*) at_most=("${argument#*=}") ;;
-		--nocapture) options=$'\t--nocapture' ;;
+		--nocapture) nocapture=$'\t--nocapture' ;;
 		esac
 	done
 	"$program" --list --format=terse "$@" | sed -n 's/: test$//p' >"$log/selected"
@@ -51,7 +51,7 @@ each_test() { # package folder, main file below it, arguments of the test progra
 		mv "$log/rest" "$log/selected"
 	}
 	while read -r argument; do
-		printf '%s\tenv\t--chdir=%s\t%s\t--include-ignored\t--exact\t%s%s\n' "$argument" "$folder" "$program" "$argument" "$options"
+		printf '%s\tenv\t--chdir=%s\t%s\t--include-ignored\t--exact\t%s%s\n' "$argument" "$folder" "$program" "$argument" "$nocapture"
 	done <"$log/selected" | side_by_side "${at_most[@]}"
 }
 stories() { # arguments of the test program
