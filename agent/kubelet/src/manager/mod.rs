@@ -178,7 +178,11 @@ impl Manager {
 
     async fn handle(&mut self, event: Event) {
         match event {
-            Event::Restarted => self.listed = Some(OrdSet::new()),
+            Event::Restarted => {
+                self.listed = Some(OrdSet::new());
+                // A list is never late, so it has a deleted pod only if a restore has brought that back.
+                self.tombstones.clear();
+            }
             Event::Applied(object) => {
                 if let Some(listed) = &mut self.listed {
                     listed.insert(object.uid.clone());

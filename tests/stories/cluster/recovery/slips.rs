@@ -225,6 +225,29 @@ fn an_old_machine_that_returns_does_not_make_its_successor_a_drill() {
 }
 
 #[test]
+fn a_pod_that_was_deleted_by_mistake_runs_again_on_its_agent_after_a_restore() {
+    let mut cluster = Cluster::of(1, 0, &[NO_AGENT]);
+    let agent = cluster.add(Role::Agent, &[]);
+    cluster.start(agent);
+    cluster.kubectl(0, &["run", "p", "--image=coracle.local/hello"]).unwrap();
+    cluster.kubectl(0, &["wait", "pod/p", "--for=condition=Ready", "--timeout=120s"]).unwrap();
+    let file = save(&cluster, 0);
+    cluster.kubectl(0, &["delete", "pod/p"]).unwrap();
+    let pods = cluster.hosts[agent].data_dir().join("agent/pods");
+    assert_eventually!(120, "the agent has removed the pod", {
+        std::fs::read_dir(&pods).unwrap().next().map_or(Ok(()), |pod| Err(format!("{pod:?}")))
+    });
+
+    cluster.hosts[0].stop();
+    restore(&cluster, 0, &[&file]);
+    cluster.start(0);
+    assert_eventually!(90, "the pod serves at the address that the API shows", {
+        let address = cluster.kubectl(0, &["get", "pod/p", "-o", "jsonpath={.status.podIP}"])?;
+        cluster.fetch(agent, &format!("http://{address}:8080"))
+    });
+}
+
+#[test]
 fn snapshots_from_before_a_restore_are_listed_last_bounded_and_pruned() {
     let mut cluster = Cluster::of(1, 0, &[NO_AGENT, "--snapshot-schedule-cron="]);
     let file = std::path::PathBuf::from(save(&cluster, 0));
