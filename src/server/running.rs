@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::admin::{Admin, certificates};
 use crate::cluster::Cluster;
 use crate::own_server::ThisServer;
-use crate::recovery::{client_writes, dispute, drill};
+use crate::recovery::{client_writes, dispute, drill, memo};
 use crate::security::Security;
 use crate::settings::{self, Settings};
 use crate::startup::{self, Readiness};
@@ -219,6 +219,7 @@ impl Running {
         }
         let follow = Critical::Membership.run(follow_settings(cluster.clone(), settings.clone(), restart).boxed());
         let follow = coracle_tasks::spawn(shutdown.clone().run_until_cancelled_owned(follow).map(drop));
+        memo::note_snapshot_settings(&cluster, &settings);
         if settings.is_witness {
             readiness.waiting.send_replace(None);
             tracing::info!(address = %settings.listen(), "the witness is ready");

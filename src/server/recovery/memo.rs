@@ -88,7 +88,7 @@ pub(crate) fn refresh(cluster: &Cluster, settings: &Settings) {
     let removed = Objects::new(cluster.node.store().clone()).records(REMOVED).unwrap_or_default();
     let members = cluster.members();
     let has_left = |id: &String| members.iter().all(|member| member.id != *id);
-    let updated = Memo::update(&settings.data_dir, &mut |memo| {
+    update_or_warn(settings, &mut |memo| {
         memo.identity = cluster.node.cluster().map(|incarnation| (cluster.node.id(), incarnation)).or(memo.identity);
         memo.removed.extend(removed.iter().filter_map(|row| removed_id(&row.key)).filter(has_left));
         if let Some(order) = Order::current(cluster) {
@@ -96,15 +96,27 @@ pub(crate) fn refresh(cluster: &Cluster, settings: &Settings) {
             memo.is_successor = super::drill::is_ruled_out(cluster);
         }
         memo.abandoned.take_if(|file| !file.exists());
-        let snapshots = &settings.snapshots;
-        memo.snapshots = Some(SnapshotSettings {
-            server: cluster.name.clone(),
-            dir: std::path::absolute(&snapshots.dir).unwrap_or_else(|_| snapshots.dir.clone()),
-            name: snapshots.name.clone(),
-            retention: snapshots.retention,
-        });
+        memo.snapshots = Some(snapshot_settings(cluster, settings));
     });
-    if let Err(error) = updated {
+}
+
+/// Must precede readiness: the command line decides from these settings which snapshots its question has to name.
+pub(crate) fn note_snapshot_settings(cluster: &Cluster, settings: &Settings) {
+    update_or_warn(settings, &mut |memo| memo.snapshots = Some(snapshot_settings(cluster, settings)));
+}
+
+fn snapshot_settings(cluster: &Cluster, settings: &Settings) -> SnapshotSettings {
+    let snapshots = &settings.snapshots;
+    SnapshotSettings {
+        server: cluster.name.clone(),
+        dir: std::path::absolute(&snapshots.dir).unwrap_or_else(|_| snapshots.dir.clone()),
+        name: snapshots.name.clone(),
+        retention: snapshots.retention,
+    }
+}
+
+fn update_or_warn(settings: &Settings, change: &mut dyn FnMut(&mut Memo)) {
+    if let Err(error) = Memo::update(&settings.data_dir, change) {
         tracing::warn!(error = explain(&error), "failed to save the recovery file");
     }
 }
