@@ -7,7 +7,6 @@ import select
 import signal
 import sys
 import time
-from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -56,16 +55,8 @@ def leaked_mounts() -> list[str]:
     return [target for target in targets if target.startswith("/run/coracle/") and os.path.lexists(target)]
 
 
-def descendants() -> list[int]:
-    children = defaultdict(list)
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError, IndexError):
-            parent = stat.read_bytes().rpartition(b")")[2].split()[1]
-            children[int(parent)].append(int(stat.parent.name))
-    found = children.pop(os.getpid(), [])
-    for process in found:
-        found.extend(children.pop(process, []))
-    return found
+def children() -> list[int]:
+    return [int(child) for child in Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()]
 
 
 def reap() -> bool:
@@ -79,13 +70,12 @@ def reap() -> bool:
 
 
 def kill_descendants() -> None:
-    """Repeats, because a process can fork between the scan and the signal."""
+    """Each round reaches the next generation. Only children get the signal, because their IDs cannot be reused meanwhile."""
     # A process that waits for a stalled disk cannot be killed.
     deadline = time.monotonic() + CLEANUP_SECONDS
     while reap() and time.monotonic() < deadline:
-        for process in descendants():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(process, signal.SIGKILL)
+        for child in children():
+            os.kill(child, signal.SIGKILL)
         time.sleep(0.01)
 
 

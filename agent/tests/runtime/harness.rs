@@ -47,7 +47,6 @@ fn needs_newer_kernel(name: &str) -> bool {
 
 /// Runs the stories one after the other; the number of failed ones is the exit code.
 pub fn run(stories: &[Story], wanted: impl Fn(&str) -> bool) -> i32 {
-    assert!(stories.iter().any(|(name, _)| wanted(name)), "no story matches the arguments");
     if !nix::unistd::geteuid().is_root() {
         for (name, _) in stories.iter().filter(|(name, _)| wanted(name)) {
             skip(name, "needs root");

@@ -26,7 +26,8 @@ in_package() { # package folder, main file below it, arguments of the test progr
 runtime() { # arguments of the test program, which has its own harness
 	local program
 	program=$(test_program agent/tests/runtime/main.rs)
-	env --chdir=agent "$program" "$@"
+	env --chdir=agent "$program" "$@" | tee "$log/runtime"
+	! grep -x '0 passed, 0 failed' "$log/runtime" || fail "no test matches $*"
 }
 network() { in_package agent/network src/lib.rs --ignored --nocapture --test-threads=1 "$@"; }
 side_by_side() { tests/support/side-by-side "$run" "$part" "$@"; } # how many at most; reads the jobs
@@ -36,7 +37,6 @@ each_test() { # package folder, main file below it, arguments of the test progra
 	local folder=$1 program argument at_most=() nocapture=''
 	program=$(test_program "$(realpath --relative-to=. "$folder/$2")")
 	shift 2
-	require_tests "$program" "$@"
 	for argument; do
 		case $argument in
 		--test-threads=*) at_most=("${argument#*=}") ;;
@@ -50,6 +50,9 @@ each_test() { # package folder, main file below it, arguments of the test progra
 		grep -vxFf "$log/ignored" "$log/selected" >"$log/rest" || true
 		mv "$log/rest" "$log/selected"
 	}
+	for argument; do
+		[[ $argument == -* ]] || grep -qF "$argument" "$log/selected" || fail "no test matches $argument"
+	done
 	while read -r argument; do
 		printf '%s\tenv\t--chdir=%s\t%s\t--include-ignored\t--exact\t%s%s\n' "$argument" "$folder" "$program" "$argument" "$nocapture"
 	done <"$log/selected" | side_by_side "${at_most[@]}"
