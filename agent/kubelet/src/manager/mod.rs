@@ -45,7 +45,7 @@ use crate::setup::{files, pod_logs};
 
 /// How long the API server may take before the durable copies are started.
 const API_TIMEOUT: Duration = Duration::from_secs(5);
-/// Uids of finished pods that are remembered, so that a late event does not start them again.
+/// Uids of pods that ended before the watch reported their deletion, so that a late event does not start them again.
 const TOMBSTONES: usize = 512;
 /// First and longest delay before a mirror is tried to be removed again.
 const MIRROR_RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(30));
@@ -61,6 +61,8 @@ pub struct Manager {
     tasks: TaskTracker,
     finished: (mpsc::UnboundedSender<String>, mpsc::UnboundedReceiver<String>),
     tombstones: VecDeque<String>,
+    /// The last event of each pod that a restore brought back while its worker was still ending it, by uid.
+    restored: OrdMap<String, Event>,
     /// Uids seen since the list began.
     listed: Option<OrdSet<String>>,
     /// Mirrors of static pods, by their own uid.
@@ -88,6 +90,7 @@ impl Manager {
             tasks: TaskTracker::new(),
             finished: mpsc::unbounded_channel(),
             tombstones: VecDeque::new(),
+            restored: OrdMap::new(),
             listed: None,
             mirrors: OrdMap::new(),
             successors: OrdMap::new(),
@@ -147,7 +150,13 @@ impl Manager {
                     }
                 }
                 Some(()) = probes.recv() => {}
-                Some(uid) = self.finished.1.recv() => self.forget(uid),
+                Some(uid) = self.finished.1.recv() => {
+                    let restored = self.restored.remove(&uid);
+                    self.forget(uid);
+                    if let Some(event) = restored {
+                        self.handle(event).await;
+                    }
+                }
                 () = &mut timeout, if waiting => {
                     waiting = false;
                     if !self.synced {
@@ -182,10 +191,15 @@ impl Manager {
                 self.listed = Some(OrdSet::new());
                 // A list is never late, so it has a deleted pod only if a restore has brought that back.
                 self.tombstones.clear();
+                self.restored = OrdMap::new();
             }
             Event::Applied(object) => {
                 if let Some(listed) = &mut self.listed {
                     listed.insert(object.uid.clone());
+                }
+                if self.is_reported_gone(&object.uid) {
+                    self.restored.insert(object.uid.clone(), Event::Applied(object));
+                    return;
                 }
                 match read_pod(&object.json) {
                     Ok(pod) => {
@@ -382,6 +396,8 @@ impl Manager {
     /// A pod is gone from its source.
     fn remove(&mut self, uid: &str, last: Option<Pod>) {
         self.queue.remove(uid);
+        self.restored.remove(uid);
+        self.tombstones.retain(|other| other != uid);
         let Some(handle) = self.workers.get(uid) else { return };
         handle.wanted.send_modify(|wanted| {
             wanted.removed = true;
@@ -391,11 +407,18 @@ impl Manager {
         });
     }
 
+    /// Whether a pod has a worker although its source has reported its deletion. No late event follows that report.
+    fn is_reported_gone(&self, uid: &str) -> bool {
+        self.workers.get(uid).is_some_and(|handle| handle.wanted.borrow().removed)
+    }
+
     /// Nothing of a pod is left.
     fn forget(&mut self, uid: String) {
+        if !self.is_reported_gone(&uid) {
+            self.tombstones.push_back(uid.clone());
+        }
         self.workers.remove(&uid);
         self.admit_resizes();
-        self.tombstones.push_back(uid);
         if self.tombstones.len() > TOMBSTONES {
             self.tombstones.pop_front();
         }

@@ -1,10 +1,12 @@
 //! Restores on every server, beside the running cluster, and from a forgotten setting.
 
+use std::process::Command;
+
 use super::{NO_AGENT, agree, disputes, key_file, listed, save, write};
 use crate::assert_eventually;
 use crate::cluster::agents::node_is;
 use crate::cluster::hosts::{Cluster, Role};
-use crate::harness::{Background, binary};
+use crate::harness::{Background, binary, run};
 
 fn restore(cluster: &Cluster, server: usize, args: &[&str]) -> String {
     cluster.hosts[server].coracle(&[&["snapshot", "restore"], args].concat()).unwrap()
@@ -229,18 +231,25 @@ fn a_pod_that_was_deleted_by_mistake_runs_again_on_its_agent_after_a_restore() {
     let mut cluster = Cluster::of(1, 0, &[NO_AGENT]);
     let agent = cluster.add(Role::Agent, &[]);
     cluster.start(agent);
-    cluster.kubectl(0, &["run", "p", "--image=coracle.local/hello"]).unwrap();
-    cluster.kubectl(0, &["wait", "pod/p", "--for=condition=Ready", "--timeout=120s"]).unwrap();
+    for name in ["kept", "p"] {
+        cluster.kubectl(0, &["run", name, "--image=coracle.local/hello"]).unwrap();
+        cluster.kubectl(0, &["wait", "pod", name, "--for=condition=Ready", "--timeout=120s"]).unwrap();
+    }
     let file = save(&cluster, 0);
     cluster.kubectl(0, &["delete", "pod/p"]).unwrap();
     let pods = cluster.hosts[agent].data_dir().join("agent/pods");
     assert_eventually!(120, "the agent has removed the pod", {
-        std::fs::read_dir(&pods).unwrap().next().map_or(Ok(()), |pod| Err(format!("{pod:?}")))
+        std::fs::read_dir(&pods).unwrap().nth(1).map_or(Ok(()), |pod| Err(format!("{pod:?}")))
     });
 
     cluster.hosts[0].stop();
+    cluster.hosts[agent].freeze();
     restore(&cluster, 0, &[&file]);
     cluster.start(0);
+    cluster.wait_ready(0);
+    // With this write, the pod reaches the agent as a change instead of in a whole list.
+    cluster.kubectl(0, &["label", "pod/p", "restored=yes"]).unwrap();
+    run(Command::new("kill").args(["-CONT", &cluster.hosts[agent].pid().to_string()]));
     assert_eventually!(90, "the pod serves at the address that the API shows", {
         let address = cluster.kubectl(0, &["get", "pod/p", "-o", "jsonpath={.status.podIP}"])?;
         cluster.fetch(agent, &format!("http://{address}:8080"))
