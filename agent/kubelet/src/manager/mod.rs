@@ -113,6 +113,7 @@ impl Manager {
     async fn work(&mut self, client: &Client, static_pods: &mut StaticPods) {
         self.queue = Queue::new(self.context.api.clone(), &self.context.config.node_name);
         (self.listed, self.synced) = (None, false);
+        self.restored = OrdMap::new();
         let (mut changes, _watch) = follow(client, &self.context.config.node_name);
         let mut events = self.context.runtime.events();
         let mut probes = liveness::subscribe();
