@@ -97,10 +97,10 @@ fn each_semaphore_has_a_reason_not_to_be_a_fair_lane() {
         ("agent/kubelet/src/server/node_logs/services.rs", "only administrators read the logs of a node"),
         ("agent/proxy/src/traefik/series.rs", "scrapers are anonymous, and delay only each other"),
         ("raft/src/peers/window.rs", "it is the window of one stream between servers"),
-        ("src/controller-runtime/isolation.rs", "it is held for one poll, behind a fair work queue"),
+        ("src/base/controller-runtime/isolation.rs", "it is held for one poll, behind a fair work queue"),
         ("src/dashboard/shares.rs", "each user also has a smaller one"),
         ("src/dashboard/streams.rs", "it is the window of one stream"),
-        ("src/ingress/state/queue.rs", "a namespace needs one of its own turns to wait for the common bytes"),
+        ("src/base/ingress-state/queue.rs", "a namespace needs one of its own turns to wait for the common bytes"),
         ("src/node/metrics/port.rs", "the port's connections are shared fairly, and each makes one review"),
         ("src/registry/lib.rs", "it is held for one piece of work, behind fair lanes"),
         ("src/storage/heavy/lane.rs", "they are behind a fair lane"),
@@ -120,7 +120,7 @@ fn only_coracle_itself_inherits_the_whole_environment() {
     });
     let expected = [
         "src/cli/install.rs",
-        "src/common/child.rs",
+        "src/base/common/child.rs",
         "src/init.rs",
         "src/node/process.rs",
         "src/node/restart.rs",
@@ -210,7 +210,7 @@ fn reads_of_whole_collections_are_recognized() {
 #[test]
 fn collections_are_read_by_scans() {
     // In these, `items` is a keyword of schemas.
-    let schemas = ["src/apiserver/openapi", "src/cel", "src/schema"].map(PathBuf::from);
+    let schemas = ["src/apiserver/openapi", "src/base/cel", "src/base/schema"].map(PathBuf::from);
     let mut pending = vec![PathBuf::from("agent"), PathBuf::from("src")];
     let mut found = BTreeSet::new();
     while let Some(path) = pending.pop() {

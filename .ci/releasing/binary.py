@@ -1,4 +1,4 @@
-"""Checks a built binary and writes the release into its stamp (src/apimachinery/release.rs)."""
+"""Checks a built binary and writes the release into its stamp (src/base/apimachinery/release.rs)."""
 import json
 import platform
 import shutil

@@ -17,7 +17,7 @@ def constant(path: str, name: str) -> str:
 
 
 def kubernetes_version() -> str:
-    return (CHECKOUT / "src/apimachinery/kubernetes-version").read_text().strip()
+    return (CHECKOUT / "src/base/apimachinery/kubernetes-version").read_text().strip()
 
 
 def program(source: str, arch: Architecture) -> bytes:

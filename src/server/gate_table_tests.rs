@@ -5,7 +5,7 @@ use coracle_apimachinery::collections::OrdSet;
 use super::named_tests::{code_of, read};
 
 const TABLE: &str = "tests/gates.txt";
-const VERSION: &str = "src/apimachinery/kubernetes-version";
+const VERSION: &str = "src/base/apimachinery/kubernetes-version";
 const DIFFERENCES: &str = "docs/compatibility.md";
 
 /// The first word, and the rest.

@@ -1,5 +1,5 @@
 #!/usr/bin/env -S python3 -B
-"""Rewrites the rows of tests/gates.txt for the version in src/apimachinery/kubernetes-version, from upstream's list of feature gates.
+"""Rewrites the rows of tests/gates.txt for the version in src/base/apimachinery/kubernetes-version, from upstream's list of feature gates.
 
     KUBERNETES_CHECKOUT=DIR python3 -B tests/generators/gates.py
 

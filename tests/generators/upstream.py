@@ -8,8 +8,8 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-VERSION_FILE = ROOT / "src/apimachinery/kubernetes-version"
-EMULATED_VERSION_FILE = ROOT / "src/apimachinery/kubernetes-emulated-version"
+VERSION_FILE = ROOT / "src/base/apimachinery/kubernetes-version"
+EMULATED_VERSION_FILE = ROOT / "src/base/apimachinery/kubernetes-emulated-version"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "coracle-tools/kubernetes-sources")
 
 

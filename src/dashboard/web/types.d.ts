@@ -80,7 +80,7 @@ interface Reference {
   name: string;
 }
 
-/** As in `src/common/finding.rs`. Servers of earlier releases send only `what` and `remedy`. */
+/** As in `src/base/common/finding.rs`. Servers of earlier releases send only `what` and `remedy`. */
 interface Finding {
   code?: string;
   severity?: "critical" | "warning" | "advice";
@@ -115,7 +115,7 @@ interface Totals {
   errors: number;
 }
 
-/** As in `src/common/history.rs`. A field that is zero is left out. */
+/** As in `src/base/common/history.rs`. A field that is zero is left out. */
 interface Figures {
   microcores?: number;
   memoryKib?: number;

@@ -8,7 +8,7 @@ from upstream import locate
 
 # Paths below k8s.io.
 FOLLOWED = {
-    "Defaults: src/schema/defaults.txt, src/schema/default.rs": (
+    "Defaults: src/base/schema/defaults.txt, src/base/schema/default.rs": (
         "kubernetes/pkg/apis/*/v[0-9]/defaults.go",
         "apiextensions-apiserver/pkg/apis/apiextensions/v1/defaults.go",
         "kube-aggregator/pkg/apis/apiregistration/v1/defaults.go",

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Writes src/schema/table.txt (all API types of Kubernetes) from published sources; generate_texts.py writes their descriptions.
+"""Writes src/base/schema/table.txt (all API types of Kubernetes) from published sources; generate_texts.py writes their descriptions.
 
-    python3 -B tests/generators/schema/generate.py    # for the version in src/apimachinery/kubernetes-version
+    python3 -B tests/generators/schema/generate.py    # for the version in src/base/apimachinery/kubernetes-version
 
-A field that differs from the version in src/apimachinery/kubernetes-emulated-version has a line for each of the two that has it.
+A field that differs from the version in src/base/apimachinery/kubernetes-emulated-version has a line for each of the two that has it.
 
 Inputs, all from the tags of the git checkout that KUBERNETES_CHECKOUT names:
 

@@ -14,7 +14,7 @@ const INTERVAL = 30_000;
 /** Addresses that one view looks up in other namespaces. */
 const LOOKUPS_MAX = 50;
 
-/** As in `src/common/evidence/connection.rs`. @typedef {{namespace: string, pod: string, address: string, peer: string, port: number}} Connection */
+/** As in `src/base/common/evidence/connection.rs`. @typedef {{namespace: string, pod: string, address: string, peer: string, port: number}} Connection */
 /** @typedef {{service: Item, ports: number[]}} Call */
 
 /** @param {Item} service @returns {string[]} */
