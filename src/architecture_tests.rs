@@ -103,7 +103,7 @@ fn each_semaphore_has_a_reason_not_to_be_a_fair_lane() {
         ("src/base/ingress-state/queue.rs", "a namespace needs one of its own turns to wait for the common bytes"),
         ("src/node/metrics/port.rs", "the port's connections are shared fairly, and each makes one review"),
         ("src/registry/lib.rs", "it is held for one piece of work, behind fair lanes"),
-        ("src/storage/heavy/lane.rs", "they are behind a fair lane"),
+        ("src/api/storage/heavy/lane.rs", "they are behind a fair lane"),
     ];
     let found = files_where(|code| code.contains("Semaphore::"));
     assert_eq!(
@@ -210,7 +210,7 @@ fn reads_of_whole_collections_are_recognized() {
 #[test]
 fn collections_are_read_by_scans() {
     // In these, `items` is a keyword of schemas.
-    let schemas = ["src/apiserver/openapi", "src/base/cel", "src/base/schema"].map(PathBuf::from);
+    let schemas = ["src/api/apiserver/openapi", "src/base/cel", "src/base/schema"].map(PathBuf::from);
     let mut pending = vec![PathBuf::from("agent"), PathBuf::from("src")];
     let mut found = BTreeSet::new();
     while let Some(path) = pending.pop() {

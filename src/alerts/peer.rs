@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Endpoint, Server, Settings};
 
-/// Its row in `src/auth/routes.rs` admits only servers.
+/// Its row in `src/api/auth/routes.rs` admits only servers.
 pub const PATH: &str = "/coracle/v1/peer/alerts";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 

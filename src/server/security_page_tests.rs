@@ -36,8 +36,8 @@ fn every_defence_names_a_test_that_exists() {
 fn a_defence_without_a_real_test_is_found() {
     for cell in [
         "",
-        "[gone](src/auth/node.rs)",
-        "[authorize](src/auth/node.rs)",
+        "[gone](src/api/auth/node.rs)",
+        "[authorize](src/api/auth/node.rs)",
         "[gone](agent/tests/runtime/stories/escape.rs)",
     ] {
         assert_eq!(faults(&format!("# Security\n## Against whom\n| It holds. | {cell} |\n")).len(), 1, "{cell}");

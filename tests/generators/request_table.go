@@ -1,6 +1,6 @@
 // Prints how upstream's API server parses URLs, for the tests of request.rs. It uses the Go module of the conformance tests:
 //
-//	go run -C tests/conformance ../generators/request_table.go >src/apiserver/routing/request_table.txt
+//	go run -C tests/conformance ../generators/request_table.go >src/api/apiserver/routing/request_table.txt
 package main
 
 import (

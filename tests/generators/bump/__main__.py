@@ -20,7 +20,7 @@ def generate(script: str) -> None:
 
 def request_table() -> None:
     table = run("bash", "-c", ". ./go.sh && go_quick run ../generators/request_table.go", cwd=ROOT / "tests/conformance")
-    (ROOT / "src/apiserver/routing/request_table.txt").write_text(table)
+    (ROOT / "src/api/apiserver/routing/request_table.txt").write_text(table)
 
 
 def tables(new: str) -> list[Step]:

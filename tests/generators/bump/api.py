@@ -97,11 +97,11 @@ def cel_options(version: str) -> Iterator[str]:
 
 
 SECTIONS: dict[str, Callable[[str, str], Iterable[str]]] = {
-    "Feature gates: verdicts in tests/gates.txt, dropped fields in src/strategy/gated.rs": compare_gates,
-    "Resources served by default: src/apiserver/kinds/rows.rs": lambda old, new: difference(resources(old), resources(new)),
-    "Fields of stable versions: tests/fields.txt, src/strategy": compare_fields,
-    "Bootstrap roles: src/auth/rbac/bootstrap_policy.txt": compare_roles,
-    "Admission plug-ins on by default: src/admission/plugins.rs": declared(
+    "Feature gates: verdicts in tests/gates.txt, dropped fields in src/api/strategy/gated.rs": compare_gates,
+    "Resources served by default: src/api/apiserver/kinds/rows.rs": lambda old, new: difference(resources(old), resources(new)),
+    "Fields of stable versions: tests/fields.txt, src/api/strategy": compare_fields,
+    "Bootstrap roles: src/api/auth/rbac/bootstrap_policy.txt": compare_roles,
+    "Admission plug-ins on by default: src/api/admission/plugins.rs": declared(
         "kubernetes/pkg/kubeapiserver/options/plugins.go", r"^func DefaultOffAdmissionPlugins.*?^\}", r"PluginName, +// (\w+)"
     ),
     "Controllers, also those behind gates: src/controllers": declared(

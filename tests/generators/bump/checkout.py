@@ -14,7 +14,7 @@ RECORDINGS = (
     "the emulated version must be that of the last release before the tables are written: see the recipe in CONTRIBUTING.md",
     "tests/controller-runtime/known-failures.txt: `tests/run controller-runtime`",
     "tests/support/parts/slow.sh: the versions of the Python and JavaScript clients",
-    "src/apiserver/upstream/*.txt: record them again, as tests/differential/README.md describes",
+    "src/api/apiserver/upstream/*.txt: record them again, as tests/differential/README.md describes",
     "src/base/schema/yaml/upstream.txt and the hashes in the tests of src/controllers/workload/hash.rs: compare with the new version",
     "tests/differential/known.yaml: `tests/run differential`",
     "golden files: `CORACLE_GOLDEN=write cargo test --workspace --lib`",

@@ -13,23 +13,23 @@ FOLLOWED = {
         "apiextensions-apiserver/pkg/apis/apiextensions/v1/defaults.go",
         "kube-aggregator/pkg/apis/apiregistration/v1/defaults.go",
     ),
-    "Validation: src/strategy": (
+    "Validation: src/api/strategy": (
         "kubernetes/pkg/apis/*/validation/*.go",
         "apimachinery/pkg/api/validation/*.go",
         "apimachinery/pkg/apis/meta/v1/validation/*.go",
         "apimachinery/pkg/util/validation/*.go",
         "apiextensions-apiserver/pkg/apis/apiextensions/validation/*.go",
     ),
-    "Declarative validation: src/strategy": ("kubernetes/pkg/apis/*/v[0-9]/zz_generated.validations.go",),
-    "Strategies, dropped fields and warnings: src/strategy": ("kubernetes/pkg/registry/*/*/strategy.go", "kubernetes/pkg/api/*/*.go"),
-    "Selectable fields and conversions: src/apiserver/kinds/rows.rs": ("kubernetes/pkg/apis/*/v[0-9]/conversion.go",),
-    "Printers and columns: src/apiserver/table": ("kubernetes/pkg/printers/internalversion/printers.go",),
-    "Admission, quota and Pod Security: src/admission": (
+    "Declarative validation: src/api/strategy": ("kubernetes/pkg/apis/*/v[0-9]/zz_generated.validations.go",),
+    "Strategies, dropped fields and warnings: src/api/strategy": ("kubernetes/pkg/registry/*/*/strategy.go", "kubernetes/pkg/api/*/*.go"),
+    "Selectable fields and conversions: src/api/apiserver/kinds/rows.rs": ("kubernetes/pkg/apis/*/v[0-9]/conversion.go",),
+    "Printers and columns: src/api/apiserver/table": ("kubernetes/pkg/printers/internalversion/printers.go",),
+    "Admission, quota and Pod Security: src/api/admission": (
         "kubernetes/plugin/pkg/admission/**/admission.go",
         "kubernetes/pkg/quota/v1/evaluator/core/*.go",
         "pod-security-admission/policy/check_*.go",
     ),
-    "Node authorizer: src/auth": ("kubernetes/plugin/pkg/auth/authorizer/node/node_authorizer.go",),
+    "Node authorizer: src/api/auth": ("kubernetes/plugin/pkg/auth/authorizer/node/node_authorizer.go",),
     "CEL functions": ("apiserver/pkg/cel/library/*.go",),
     "Default flow schemas and priority levels": ("apiserver/pkg/apis/flowcontrol/bootstrap/default.go",),
 }

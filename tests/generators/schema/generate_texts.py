@@ -3,7 +3,7 @@
 
     python3 -B tests/generators/schema/generate_texts.py
 
-All have the format of src/strategy/catalog.rs: `=SECTION TEXT`, then `KEY TEXT` lines, with backslash and newline escaped.
+All have the format of src/api/strategy/catalog.rs: `=SECTION TEXT`, then `KEY TEXT` lines, with backslash and newline escaped.
 
   apiserver/openapi/descriptions.txt.gz   a section per type, a key per field. `FIELD+` holds further OpenAPI keywords of a field
                                           (enums) as JSON, `+` those of the type. Sections `?` and `?SUBRESOURCE` hold query

@@ -14,7 +14,7 @@ use crate::image::ImageFiles;
 use crate::registry::Registry;
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stories/clients/managed-chart");
-const DEFINITION: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/apiserver/definitions/bundled/helmcharts.json");
+const DEFINITION: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/api/apiserver/definitions/bundled/helmcharts.json");
 const TENANT: &str = "--as=system:serviceaccount:default:default";
 
 /// A server whose Jobs run the machine's helm, in an image without a shell.

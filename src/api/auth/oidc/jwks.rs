@@ -98,7 +98,7 @@ mod tests {
     /// The sample was signed with OpenSSL: one token for each algorithm.
     #[test]
     fn every_algorithm_verifies_its_own_signature_and_no_other() {
-        let sample = include_bytes!("../../../tests/fuzz/corpus/oidc/signed");
+        let sample = include_bytes!("../../../../tests/fuzz/corpus/oidc/signed");
         let (keys, sample) = (KeySet::parse(sample).unwrap(), document(sample).unwrap());
         for algorithm in ALGORITHMS {
             let mut token = Unverified::parse(sample["tokens"][algorithm].as_str().unwrap()).unwrap();
