@@ -33,8 +33,8 @@ class JobImage:
 
 
 JOB_IMAGES = (
-    JobImage("helm", "Helm Jobs", "src/helm/lib.rs"),
-    JobImage("restic", "volume backup Jobs", "src/volumes/operations/settings.rs"),
+    JobImage("helm", "Helm Jobs", "src/control/helm/lib.rs"),
+    JobImage("restic", "volume backup Jobs", "src/control/volume-operations/settings.rs"),
 )
 
 

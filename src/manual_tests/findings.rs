@@ -30,7 +30,7 @@ fn raised() -> BTreeSet<String> {
 /// The reasons that the ingress controller reports as findings, in lower case.
 fn reasons() -> BTreeSet<String> {
     let mut reasons = BTreeSet::new();
-    for (_, text) in pages::program(&["src/base/routes", "src/ingress/controller"]) {
+    for (_, text) in pages::program(&["src/base/routes", "src/control/ingress-controller"]) {
         for (at, _) in text.match_indices('"') {
             let literal = text[at + 1..].split('"').next().unwrap_or_default();
             let is_camel_case = literal.starts_with(char::is_uppercase) && literal.chars().all(char::is_alphabetic);

@@ -1,4 +1,4 @@
-/* The fence of one pod: agent/kubelet/src/fence and src/controllers/failover. Time is discrete, and passes between any two steps, so
+/* The fence of one pod: agent/kubelet/src/fence and src/control/controllers/failover. Time is discrete, and passes between any two steps, so
  * every process may hang anywhere, except between its check of the time and its write to the watchdog.
  * Requests may be lost or arrive late. Each macro NO_... removes one rule, which must break the model. */
 #define TIMEOUT 1  /* of a renewal */

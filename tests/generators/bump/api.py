@@ -104,10 +104,10 @@ SECTIONS: dict[str, Callable[[str, str], Iterable[str]]] = {
     "Admission plug-ins on by default: src/api/admission/plugins.rs": declared(
         "kubernetes/pkg/kubeapiserver/options/plugins.go", r"^func DefaultOffAdmissionPlugins.*?^\}", r"PluginName, +// (\w+)"
     ),
-    "Controllers, also those behind gates: src/controllers": declared(
+    "Controllers, also those behind gates: src/control/controllers": declared(
         "kubernetes/cmd/kube-controller-manager/names/controller_names.go", r"^const \(.*?^\)", r'= "(.*)"'
     ),
-    "Scheduler plug-ins, also those behind gates: src/scheduler": declared(
+    "Scheduler plug-ins, also those behind gates: src/control/scheduler": declared(
         "kubernetes/pkg/scheduler/apis/config/v1/default_plugins.go", r".*", r"\bnames\.(\w+)"
     ),
     "CEL libraries and options": lambda old, new: difference(cel_options(old), cel_options(new)),

@@ -202,7 +202,7 @@ mod tests {
     /// A definition in the store may have a more lenient schema than ours, so each field also gets values of other types.
     #[test]
     fn any_value_of_any_field_gives_a_job_or_a_refusal() {
-        let definition = include_str!("../api/apiserver/definitions/bundled/helmcharts.json");
+        let definition = include_str!("../../api/apiserver/definitions/bundled/helmcharts.json");
         let definition: Value = serde_json::from_str(definition).unwrap();
         let fields = definition.pointer("/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties").unwrap();
         let values = json!([null, true, i64::MIN, i64::MAX, 1e300, "", "\"\n\0\u{10ffff}", "2562047h", "http://r", "QR==", [], [null],
