@@ -842,7 +842,7 @@ write_if_changed() { # file mode: takes the content from standard input, which i
 	CHANGED=true
 }
 
-# Those that snapshots in S3 read (src/backup/offsite/options.rs).
+# Those that snapshots in S3 read (src/operations/backup/offsite/options.rs).
 aws_variables() {
 	[ "$COMMAND" = server ] || return 0
 	env | grep -E '^AWS_(ACCESS_KEY_ID|SECRET_ACCESS_KEY|SESSION_TOKEN|PROFILE|SHARED_CREDENTIALS_FILE|EC2_METADATA_SERVICE_ENDPOINT)=.' || true

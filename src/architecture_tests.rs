@@ -102,7 +102,7 @@ fn each_semaphore_has_a_reason_not_to_be_a_fair_lane() {
         ("src/dashboard/streams.rs", "it is the window of one stream"),
         ("src/base/ingress-state/queue.rs", "a namespace needs one of its own turns to wait for the common bytes"),
         ("src/node/metrics/port.rs", "the port's connections are shared fairly, and each makes one review"),
-        ("src/registry/lib.rs", "it is held for one piece of work, behind fair lanes"),
+        ("src/operations/registry/lib.rs", "it is held for one piece of work, behind fair lanes"),
         ("src/api/storage/heavy/lane.rs", "they are behind a fair lane"),
     ];
     let found = files_where(|code| code.contains("Semaphore::"));
