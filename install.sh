@@ -857,7 +857,7 @@ settings() {
 	[ -z "${ADDED_VARIABLES:-}" ] || printf '%s\n' "${ADDED_VARIABLES#?}"
 }
 
-# An agent exchanges the server token for the agent token (src/node/saved_token.rs), which a repeated run must not undo.
+# An agent exchanges the server token for the agent token (src/process/node/saved_token.rs), which a repeated run must not undo.
 is_token_replaced() {
 	[ "$COMMAND" = agent ] && [ -s "$TOKEN_FILE" ] &&
 		[ "$(cat "$DATA_DIR/agent/replaced-token.sha256" 2>/dev/null)" = "$(printf '%s\n' "$TOKEN" | sha256sum | cut -d' ' -f1)" ]

@@ -60,7 +60,7 @@ fn no_crate_lies_among_the_modules_of_another() {
     let manifest = std::fs::read_to_string("Cargo.toml").unwrap();
     let list = manifest.split_once("members = [").unwrap().1.split_once(']').unwrap().0;
     let members: Vec<&str> = list.split('"').skip(1).step_by(2).collect();
-    assert!(members.contains(&"src/server"), "{members:?}");
+    assert!(members.contains(&"src/process/server"), "{members:?}");
     for outer in &members {
         let modules = module_folder(outer);
         for inner in members.iter().filter(|inner| *inner != outer) {
@@ -101,7 +101,7 @@ fn each_semaphore_has_a_reason_not_to_be_a_fair_lane() {
         ("src/dashboard/shares.rs", "each user also has a smaller one"),
         ("src/dashboard/streams.rs", "it is the window of one stream"),
         ("src/base/ingress-state/queue.rs", "a namespace needs one of its own turns to wait for the common bytes"),
-        ("src/node/metrics/port.rs", "the port's connections are shared fairly, and each makes one review"),
+        ("src/process/node/metrics/port.rs", "the port's connections are shared fairly, and each makes one review"),
         ("src/operations/registry/lib.rs", "it is held for one piece of work, behind fair lanes"),
         ("src/api/storage/heavy/lane.rs", "they are behind a fair lane"),
     ];
@@ -122,9 +122,9 @@ fn only_coracle_itself_inherits_the_whole_environment() {
         "src/cli/install.rs",
         "src/base/common/child.rs",
         "src/init.rs",
-        "src/node/process.rs",
-        "src/node/restart.rs",
-        "src/node/upgrade/guard.rs",
+        "src/process/node/process.rs",
+        "src/process/node/restart.rs",
+        "src/process/node/upgrade/guard.rs",
     ];
     assert_eq!(found, expected, "run other programs with coracle_common::child::command");
 }

@@ -79,7 +79,7 @@ pub fn run(stories: &[Story], wanted: impl Fn(&str) -> bool) -> i32 {
     failed
 }
 
-/// Builds the shim's programs once, as `src/node/build.rs` does and in the same folder.
+/// Builds the shim's programs once, as `src/process/node/build.rs` does and in the same folder.
 fn program(name: &str) -> &'static [u8] {
     if let Some(path) = std::env::var_os("CORACLE_SHIM") {
         return std::fs::read(path).unwrap().leak();

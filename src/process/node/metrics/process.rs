@@ -91,7 +91,7 @@ mod tests {
         let mut sum = 0;
         for sample in text.lines().filter_map(|line| line.strip_prefix("coracle_memory_bytes{component=\"")) {
             let (name, bytes) = sample.split_once("\"} ").unwrap();
-            assert!(include_str!("../../../docs/monitoring.md").contains(&format!("| `{name}` |")), "{name}");
+            assert!(include_str!("../../../../docs/monitoring.md").contains(&format!("| `{name}` |")), "{name}");
             sum += bytes.parse::<u64>().unwrap();
         }
         assert_eq!(sum, 1_024_000_000);

@@ -64,7 +64,7 @@ fn every_gate_that_is_on_has_a_verdict() {
 fn another_version_a_missing_row_and_a_row_without_evidence_are_faults() {
     let table = |rows: &str| format!("Kubernetes v1.2.3, 1 gates\n{rows}");
     assert!(faults(&table("A  GA  moot  Windows"), "v1.2.3").is_empty());
-    let tested = "A  GA  tested  src/server/gate_table_tests.rs::every_gate_that_is_on_has_a_verdict";
+    let tested = "A  GA  tested  src/process/server/gate_table_tests.rs::every_gate_that_is_on_has_a_verdict";
     assert!(faults(&table(&format!("{tested}  read(TABLE)")), "v1.2.3").is_empty());
     let misquoted = format!("{tested}  an undocumented difference");
     for (rows, version, expected) in [
@@ -73,7 +73,7 @@ fn another_version_a_missing_row_and_a_row_without_evidence_are_faults() {
         ("A  GA  moot  Windows", "v1.3.0", "the header is"),
         ("", "v1.2.3", "the header is"),
         ("A  GA  undecided", "v1.2.3", "A: undecided"),
-        ("A  GA  tested  src/server/lib.rs::gone", "v1.2.3", "A: no function"),
+        ("A  GA  tested  src/process/server/lib.rs::gone", "v1.2.3", "A: no function"),
         ("A  GA  lacks  an undocumented difference", "v1.2.3", "A: docs/compatibility.md lacks"),
     ] {
         let faults = faults(&table(rows), version).join("\n");
