@@ -6,7 +6,7 @@ const path = require("node:path");
 const axe = require("axe-core");
 const { chromium } = require("playwright-core");
 
-const WEB = path.join(__dirname, "../../src/dashboard/web");
+const WEB = path.join(__dirname, "../../src/client/dashboard/web");
 const SIZES = { desktop: { width: 1360, height: 860 }, phone: { width: 375, height: 740 } };
 const TIMEOUT = 60_000;
 

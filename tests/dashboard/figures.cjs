@@ -98,7 +98,7 @@ async function main() {
       const intervals = await scroll(page).finally(() => clearInterval(updates));
       row(`${count} pods: scrolling during ${(changes / SCROLL_SECONDS).toFixed(0)} changes a second`, smoothness(intervals));
     }
-    const web = path.join(__dirname, "../../src/dashboard/web");
+    const web = path.join(__dirname, "../../src/client/dashboard/web");
     const files = Buffer.concat(fs.readdirSync(web, { recursive: true }).filter((name) => /\.(js|css|svg|html)$/.test(name)).map((name) => fs.readFileSync(path.join(web, name))));
     row("files; packed by gzip", `${files.length >> 10} KiB; ${zlib.gzipSync(files).length >> 10} KiB`);
     row("memory of `coracle dashboard` afterwards", `${/VmRSS:\s*(\d+)/.exec(fs.readFileSync(`/proc/${dashboard.pid}/status`, "utf8"))[1] >> 10} MiB`);

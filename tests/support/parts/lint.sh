@@ -66,5 +66,5 @@ part_javascript() {
 
 part_typescript() {
 	install_node_modules typescript typescript@7.1.2
-	"$tools/typescript/node_modules/.bin/tsc" --project src/dashboard/web
+	"$tools/typescript/node_modules/.bin/tsc" --project src/client/dashboard/web
 }
