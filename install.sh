@@ -481,7 +481,7 @@ keep_earlier_settings() {
 	START_LINK=$BIN_DIR/.coracle${INSTALL_CORACLE_NAME:+-$INSTALL_CORACLE_NAME}.start
 	GIVEN_FLAGS=$(eval "flag_lines $ARGS") GIVEN_URL=${CORACLE_URL:-} KEPT='' SAVED_KEYS=''
 	GIVEN_KEYS="${TOKEN:+token} ${AGENT_TOKEN:+agent-token} $(printf '%s\n' "$GIVEN_FLAGS" | cut -d' ' -f1 | tr '\n' ' ')"
-	# An empty variable is not set, except where that has a meaning (MAY_BE_EMPTY in src/configuration/value.rs).
+	# An empty variable is not set, except where that has a meaning (MAY_BE_EMPTY in src/machine/configuration/value.rs).
 	for variable in $(settings | sed -En 's/(_DISABLE|_HARD|_RESERVED|_POOL|_CRON)=""$/\1=x/; /=""$/d; s/=.*//p'); do
 		GIVEN_KEYS="$GIVEN_KEYS $(key_of "$variable")"
 	done
@@ -960,7 +960,7 @@ logrotate_text() {
 	ROTATION
 }
 
-# `coracle migrate` calls it too, after `choose` (src/migrate/switch/service.rs).
+# `coracle migrate` calls it too, after `choose` (src/machine/migrate/switch/service.rs).
 write_unit() {
 	if grep -Eq "^ExecStart=.* '(--(agent-)?token['=]|--cluster-secret|-t)" "$UNIT" 2>/dev/null; then
 		say "every user of this machine could read the join token in $UNIT: it is being removed from that file; replace it by running 'coracle token rotate' on a server"

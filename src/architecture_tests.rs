@@ -119,7 +119,7 @@ fn only_coracle_itself_inherits_the_whole_environment() {
         code.replace("clap::Command", "").matches("Command::new(").count() > code.matches(".env_clear()").count()
     });
     let expected = [
-        "src/cli/install.rs",
+        "src/machine/cli/install.rs",
         "src/base/common/child.rs",
         "src/init.rs",
         "src/process/node/process.rs",

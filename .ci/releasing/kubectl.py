@@ -40,5 +40,5 @@ def image_digest(given: str | None) -> str:
         if not re.fullmatch("sha256:[0-9a-f]{64}", given):
             raise ReleaseError(f"--kubectl-image {given}: a digest has 64 lowercase hexadecimal digits")
         return given
-    image = given or f"docker://{constant('src/cli/kubectl/fetch.rs', 'REPOSITORY')}:{kubernetes_version()}"
+    image = given or f"docker://{constant('src/machine/cli/kubectl/fetch.rs', 'REPOSITORY')}:{kubernetes_version()}"
     return "sha256:" + sha256(run("skopeo", "inspect", "--raw", image))

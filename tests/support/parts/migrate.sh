@@ -18,7 +18,7 @@ part_migrate-machines() { step migration agents; migration servers; }
 short_migrate-machines() { migration servers-there; }
 part_migrate-network() {
 	use_binary
-	in_package src/migrate lib.rs --ignored --nocapture network::tests::machines_move
+	in_package src/machine/migrate lib.rs --ignored --nocapture network::tests::machines_move
 }
 short_migrate-network() { VARIANTS=vxlan,iptables,nft part_migrate-network; }
 part_migrate-interruptions() { step migration failures; migration interruptions; }

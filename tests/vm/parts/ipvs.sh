@@ -9,7 +9,7 @@ ipvs_test_passes() {
 part_ipvs() {
 	local -x VMRIG_DIR=$rigs-migrate VMRIG_PACKAGES=$MIGRATE_PACKAGES
 	local tests
-	tests=${MIGRATE_TESTS:-$(. tests/support/parts/build.sh && run=$dir test_program src/migrate/lib.rs)}
+	tests=${MIGRATE_TESTS:-$(. tests/support/parts/build.sh && run=$dir test_program src/machine/migrate/lib.rs)}
 	strip -o "$dir/tests" "$tests"
 	vm up "$prefix-1"
 	vm put "$prefix-1" "$dir/tests" /root/tests

@@ -17,5 +17,5 @@ fn help_of_every_command() {
     command.build();
     let mut text = String::new();
     help(&mut command, "coracle", &mut text);
-    coracle_golden::check("src/cli/golden/help.txt", &text);
+    coracle_golden::check("src/machine/cli/golden/help.txt", &text);
 }

@@ -25,7 +25,7 @@ const MOUNT_DROP_IN: &str = "k3s-volumes.conf";
 const K3S_GATE: &str = "start-k3s";
 const CORACLE_GATE: &str = "start-coracle";
 /// The text of install.sh.
-pub static INSTALLER: &str = include_str!("../../../install.sh");
+pub static INSTALLER: &str = include_str!("../../../../install.sh");
 
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {

@@ -58,7 +58,7 @@ fn what_stands_for_a_setting_is_a_flag() {
 
 #[test]
 fn the_manual_names_every_unsupported_key() {
-    let manual = include_str!("../../../docs/coming-from-k3s.md");
+    let manual = include_str!("../../../../docs/coming-from-k3s.md");
     for key in keys::all() {
         if matches!(key.row.meaning, Meaning::NoEffect(Class::Unsupported | Class::Misleading, _)) {
             assert!(manual.contains(&format!("`{}`", key.name)), "{}", key.name);
