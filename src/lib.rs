@@ -8,6 +8,8 @@ pub mod configuration;
 pub mod init;
 
 #[cfg(test)]
+#[path = "testing/architecture_tests.rs"]
 mod architecture_tests;
 #[cfg(test)]
+#[path = "testing/manual_tests/mod.rs"]
 mod manual_tests;

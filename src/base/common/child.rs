@@ -1,7 +1,7 @@
 //! The environment of the programs that Coracle runs.
 //!
 //! This process keeps tokens, passphrases and storage keys in its own environment, because it executes itself again on a restart.
-//! `src/architecture_tests.rs` fails for a `Command` that is created elsewhere.
+//! `src/testing/architecture_tests.rs` fails for a `Command` that is created elsewhere.
 
 use std::ffi::OsStr;
 use std::process::Command;

@@ -57,7 +57,7 @@ fn documented_limits_have_the_values_of_their_constants() {
     let limits = Page::read("docs/limits.md");
     let findings = Page::read("docs/findings.md");
     let rows = [limits.rows("limit"), findings.rows("what")].concat();
-    let table = pages::read(Path::new("src/manual_tests/limits.txt"));
+    let table = pages::read(Path::new("src/testing/manual_tests/limits.txt"));
     let mut mistakes = Vec::new();
     for line in table.lines().filter(|line| !line.starts_with('#')) {
         let (start, places) = line.split_once(" | ").unwrap();

@@ -22,7 +22,7 @@ fn transitive(graph: &Graph) -> Graph {
 }
 
 fn real() -> Graph {
-    let paths = include_str!("../Cargo.toml").lines().filter_map(|line| {
+    let paths = include_str!("../../Cargo.toml").lines().filter_map(|line| {
         let (name, rest) = line.strip_prefix("coracle-")?.split_once(" = { path = \"")?;
         Some((name, rest.split('"').next()?))
     });
@@ -32,7 +32,7 @@ fn real() -> Graph {
 
 #[test]
 fn the_documented_graph_is_the_real_one() {
-    let rows = include_str!("../docs/architecture.md").lines().filter(|line| line.starts_with("| `"));
+    let rows = include_str!("../../docs/architecture.md").lines().filter(|line| line.starts_with("| `"));
     let documented = rows.map(|row| {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
         (cells[2].to_owned(), cells[4].split(", ").filter(|name| !name.is_empty()).map(str::to_owned).collect())
@@ -225,11 +225,11 @@ fn collections_are_read_by_scans() {
             found.extend(signs.iter().map(|(sign, count)| format!("{sign} {count} {}", path.display())));
         }
     }
-    let table = std::fs::read_to_string("src/architecture_reads.txt").unwrap();
+    let table = std::fs::read_to_string("src/testing/architecture_reads.txt").unwrap();
     let rows = table.lines().filter(|line| !line.starts_with('#'));
     let listed: BTreeSet<String> = rows.map(|row| row.split_once(": ").unwrap().0.to_owned()).collect();
     let unlisted: Vec<_> = found.difference(&listed).collect();
-    assert!(unlisted.is_empty(), "use a scan, or state the bound in src/architecture_reads.txt: {unlisted:#?}");
+    assert!(unlisted.is_empty(), "use a scan, or state the bound in src/testing/architecture_reads.txt: {unlisted:#?}");
     let outdated: Vec<_> = listed.difference(&found).collect();
-    assert!(outdated.is_empty(), "remove from src/architecture_reads.txt: {outdated:#?}");
+    assert!(outdated.is_empty(), "remove from src/testing/architecture_reads.txt: {outdated:#?}");
 }
