@@ -13,7 +13,7 @@ fn variable(name: &str) -> String {
 
 fn main() {
     for path in ["agent/shim", "Cargo.toml", "Cargo.lock", ".cargo/config.toml"] {
-        println!("cargo::rerun-if-changed=../../{path}");
+        println!("cargo::rerun-if-changed=../../../{path}");
     }
     let target = variable("TARGET");
     let out = PathBuf::from(variable("OUT_DIR"));

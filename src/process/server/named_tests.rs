@@ -3,7 +3,7 @@
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
 
 pub(crate) fn read(path: &str) -> Result<String, String> {
-    std::fs::read_to_string(format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR")))
+    std::fs::read_to_string(format!("{}/../../../{path}", env!("CARGO_MANIFEST_DIR")))
         .map_err(|error| format!("{path}: {error}"))
 }
 

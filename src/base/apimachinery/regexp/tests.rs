@@ -114,7 +114,7 @@ fn searches_pay_for_the_work_that_they_do() {
 
 #[test]
 fn no_other_crate_can_compile_an_expression() {
-    let lock = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../Cargo.lock")).unwrap();
+    let lock = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../Cargo.lock")).unwrap();
     let own = lock.split("[[package]]\n").filter(|package| package.starts_with("name = \"coracle"));
     let users: Vec<_> = own.filter(|package| package.contains("regex")).filter_map(|it| it.lines().next()).collect();
     assert_eq!(users, [r#"name = "coracle-apimachinery""#], "use coracle_apimachinery::regexp");

@@ -250,7 +250,7 @@ fn a_saved_ruleset_with_services_blocks() {
 #[ignore = "tests/run migrate-network"]
 fn machines_move_one_by_one_beside_flannel_and_kube_proxy() {
     let mut script =
-        Command::new("../../tests/migrate/network").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        Command::new("../../../tests/migrate/network").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut responses = script.stdin.take().unwrap();
     for request in BufReader::new(script.stdout.take().unwrap()).lines().map(Result::unwrap) {
         let words: Vec<&str> = request.split(' ').collect();

@@ -83,7 +83,7 @@ async fn ports_that_would_open_on_more_nodes_are_reported() {
 /// They belong to the release `traefik-crd` up to k3s 1.36, and to a chart of their own since.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_definitions_of_the_gateway_api_pass_the_check_and_move() {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/gateway-conformance/definitions");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/gateway-conformance/definitions");
     let output = coracle_common::child::command(script).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let chart = "- {apiVersion: helm.cattle.io/v1, kind: HelmChart, metadata: {name: gateway-api-crd, namespace: kube-system}, \
