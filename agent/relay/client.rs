@@ -2,12 +2,12 @@
 //!
 //! Only datagrams and invitations open connections. Without them there is neither a connection nor a timer.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Order;
 use coracle_http::Io;
 use coracle_http::progress::Progress;
@@ -55,10 +55,10 @@ pub struct Client {
 
 #[derive(Default)]
 struct State {
-    peers: OrdMap<String, Peer>,
+    peers: BTreeMap<String, Peer>,
     /// The connections by server, including those that are being opened.
-    sessions: OrdMap<String, Session>,
-    failures: OrdMap<String, Failure>,
+    sessions: BTreeMap<String, Session>,
+    failures: BTreeMap<String, Failure>,
     /// Whether the latest hub that responded has the switch off.
     is_disabled: bool,
 }

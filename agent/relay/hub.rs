@@ -5,12 +5,12 @@
 //!
 //! Hubs do not forward to each other, and admit nodes by their own server's copy of the store, so the relay needs no leader.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_http::Io;
 use coracle_http::progress::Progress;
 use futures::future::BoxFuture;
@@ -65,16 +65,16 @@ struct Shared {
     own_node: Option<String>,
     /// The last connection of a node receives its datagrams. Presence is reported under this lock, and therefore in order.
     members: RwLock<Members>,
-    invited: Mutex<OrdMap<String, Instant>>,
+    invited: Mutex<BTreeMap<String, Instant>>,
 }
 
-type Members = OrdMap<String, Vec<Arc<Member>>>;
+type Members = BTreeMap<String, Vec<Arc<Member>>>;
 
 struct Member {
     node: String,
     connection: Connection,
     /// The nodes whose arrival and departure are reported to this one.
-    followed: Mutex<OrdSet<String>>,
+    followed: Mutex<BTreeSet<String>>,
 }
 
 /// Removes a member when its connection ends or is dropped.

@@ -3,12 +3,11 @@
 //! Servers are added one at a time, as addresses are in Happy Eyeballs (RFC 8305). Usually the first succeeds and no other
 //! connection is opened. Each server has its own backoff, so a silent one delays no other.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
-use coracle_apimachinery::collections::OrdMap;
 use tokio::time::Instant;
 
 use crate::connection::Connection;
@@ -26,7 +25,7 @@ const MAX_HELD_BYTES: usize = 64 << 10;
 
 #[derive(Default)]
 pub(crate) struct Search {
-    queries: OrdMap<String, Query>,
+    queries: BTreeMap<String, Query>,
     held: VecDeque<Held>,
 }
 

@@ -1,9 +1,9 @@
 //! Clients and hubs on a simulated network, with paused time.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_http::Io;
 use coracle_http::progress::Progress;
 use coracle_network::relay::{Channel, MAX_DATAGRAM, Relay, Route};
@@ -30,14 +30,14 @@ struct World(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    hubs: OrdMap<Name, Hub>,
-    clients: OrdMap<Name, (Arc<Client>, Relay)>,
+    hubs: BTreeMap<Name, Hub>,
+    clients: BTreeMap<Name, (Arc<Client>, Relay)>,
     wires: Vec<Wire>,
     /// Nodes and servers between which nothing new gets through.
-    cuts: OrdSet<(Name, Name)>,
+    cuts: BTreeSet<(Name, Name)>,
     /// Nodes and servers of a release without the relay.
-    old: OrdSet<Name>,
-    refusals: OrdMap<Name, Admission>,
+    old: BTreeSet<Name>,
+    refusals: BTreeMap<Name, Admission>,
     /// The receiver, the sender and the size of each packet.
     packets: Vec<(Name, String, usize)>,
     dials: usize,

@@ -1,10 +1,10 @@
 //! Puts a node together: network, images, runtime, kubelet; and takes it apart in the opposite order.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::Client;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::evidence::Source;
 use coracle_common::findings::{Code, Finding, Findings};
@@ -575,7 +575,7 @@ async fn forget_lost_pods(network: &Network, runtime: &dyn Runtime) {
     let Ok(sandboxes) = runtime.list_pod_sandboxes(&PodSandboxFilter::default()).await else { return };
     // Those of an earlier boot have no addresses.
     let attached = sandboxes.into_iter().filter(|one| one.state == PodSandboxState::Ready || !one.ips.is_empty());
-    let live: OrdSet<String> = attached.map(|sandbox| sandbox.metadata.uid).gather();
+    let live: BTreeSet<String> = attached.map(|sandbox| sandbox.metadata.uid).gather();
     if let Err(error) = network.retain(&live).await {
         tracing::warn!(%error, "failed to release the addresses of lost pods");
     }

@@ -1,8 +1,6 @@
 //! The images in an archive and their names: from the `index.json` of an OCI layout, or docker's `manifest.json`.
 
-use std::collections::HashMap;
-
-use coracle_apimachinery::collections::OrdSet;
+use std::collections::{BTreeSet, HashMap};
 
 use super::archive::{Archive, ArchivedImage, architecture, digest_of, entry_name};
 use super::config::parse_config;
@@ -219,7 +217,7 @@ impl Catalog {
             }
         }
         for list in self.images.iter_mut().flat_map(|image| [&mut image.names, &mut image.digests]) {
-            let mut seen = OrdSet::new();
+            let mut seen = BTreeSet::new();
             list.retain(|name| seen.insert(name.clone()));
         }
     }

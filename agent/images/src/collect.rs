@@ -1,11 +1,11 @@
 //! Removes images that nobody uses when the disk fills or they get too old, by the kubelet's thresholds.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::files::block_size;
@@ -69,7 +69,7 @@ struct Seen {
 pub struct Collector {
     store: Arc<ImageStore>,
     thresholds: Thresholds,
-    seen: Mutex<OrdMap<String, Seen>>,
+    seen: Mutex<BTreeMap<String, Seen>>,
 }
 
 /// Less was freed than wanted. The text is the one of the kubelet's event `FreeDiskSpaceFailed`.
@@ -184,7 +184,7 @@ impl Collector {
         let own_layers = |held: &String| {
             held.split(':').filter(|layer| !layer.starts_with(folder_layer::PREFIX)).collect::<Vec<_>>().join(":")
         };
-        let held: OrdSet<String> = self.store.held.lock().values().map(own_layers).gather();
+        let held: BTreeSet<String> = self.store.held.lock().values().map(own_layers).gather();
         let images = self.store.read(|index| {
             let describe = |(id, stored): (&String, &super::store::Stored)| {
                 let layers: Vec<String> = stored.layers.iter().map(|layer| short(layer)).collect();
@@ -199,7 +199,11 @@ impl Collector {
 }
 
 /// Notes which of the images (id, in use, kept whatever happens) are used, and puts the others in order.
-fn choose(seen: &mut OrdMap<String, Seen>, images: Vec<(String, bool, bool)>, now: SystemTime) -> Vec<(String, Seen)> {
+fn choose(
+    seen: &mut BTreeMap<String, Seen>,
+    images: Vec<(String, bool, bool)>,
+    now: SystemTime,
+) -> Vec<(String, Seen)> {
     seen.retain(|id, _| images.iter().any(|(known, ..)| known == id));
     let mut unused = Vec::new();
     for (id, used, kept) in images {
@@ -241,7 +245,7 @@ mod tests {
 
     #[test]
     fn what_was_not_used_for_the_longest_time_goes_first() {
-        let mut seen = OrdMap::new();
+        let mut seen = BTreeMap::new();
         let image = |id: &str, used, kept| (id.to_owned(), used, kept);
         let mut order =
             |images, time| choose(&mut seen, images, at(time)).into_iter().map(|(id, _)| id).collect::<Vec<_>>();
@@ -260,7 +264,7 @@ mod tests {
     fn the_age_of_an_image_counts_from_its_last_use() {
         let hour = Duration::from_secs(3600);
         let thresholds = Thresholds { maximum_age: Some(hour), ..Thresholds::default() };
-        let mut seen = OrdMap::new();
+        let mut seen = BTreeMap::new();
         let images = |is_used| vec![("idle".to_owned(), false, false), ("used".to_owned(), is_used, false)];
         choose(&mut seen, images(false), at(1));
         let between = Instant::now();

@@ -1,6 +1,7 @@
 //! The configuration of an image, as docker and OCI write it.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 
@@ -28,7 +29,7 @@ struct Document {
 #[derive(Default)]
 struct Execution {
     config: ImageConfig,
-    volumes: OrdMap<String, IgnoredAny>,
+    volumes: BTreeMap<String, IgnoredAny>,
 }
 
 #[derive(Default)]

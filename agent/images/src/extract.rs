@@ -138,7 +138,8 @@ fn missing(reference: &str, paths: &[&str]) -> ImageError {
 #[cfg(test)]
 mod tests {
 
-    use coracle_apimachinery::collections::OrdMap;
+    use std::collections::BTreeMap;
+
     use serde_json::json;
 
     use super::*;
@@ -168,7 +169,7 @@ mod tests {
             json!({"schemaVersion": 2, "config": descriptor(&config), "layers": layers.each_ref().map(descriptor)});
         let manifest = manifest.to_string().into_bytes();
         let digest = digest_of(&manifest);
-        let blobs: OrdMap<_, _> = layers.into_iter().chain([config]).map(|blob| (digest_of(&blob), blob)).collect();
+        let blobs: BTreeMap<_, _> = layers.into_iter().chain([config]).map(|blob| (digest_of(&blob), blob)).collect();
         let registry = FakeRegistry::start(move |request, _| match request.uri.path().split_once("/blobs/") {
             Some((_, digest)) => Answer::ok(blobs[digest].clone()),
             None => Answer::ok(manifest.clone()),

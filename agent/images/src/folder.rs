@@ -1,6 +1,7 @@
 //! The images folder and its subfolders: archives put there are imported, and what lists (`*.txt`, as k3s has them) name is
 //! pulled, at start and while the agent runs.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
@@ -8,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::findings::{Code, Finding, Findings};
 use coracle_schema::text;
@@ -54,9 +54,9 @@ pub async fn watch_folder(
     // SAFETY: an owned descriptor stays open and the same one as long as it is registered.
     let events = unsafe { AsyncFd::register(events) }
         .map_err(|error| failed("watch the images directory")(std::io::Error::other(error.to_string())))?;
-    let mut known: OrdMap<String, Mark> =
+    let mut known: BTreeMap<String, Mark> =
         fs::read(&marks).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
-    let (mut first, mut damaged) = (true, OrdMap::new());
+    let (mut first, mut damaged) = (true, BTreeMap::new());
     loop {
         for subfolder in folders(&folder).iter().skip(1) {
             if let Err(error) = inotify.add_watch(subfolder, EVENTS) {
@@ -71,7 +71,7 @@ pub async fn watch_folder(
         findings
             .set(Code::ImageImportFailed, (!causes.is_empty()).then(|| Finding::new(what, "replace or remove them")));
         // The next start tries damaged archives again, and so reports them again.
-        let imported: OrdMap<_, _> = known.iter().filter(|(name, _)| !damaged.contains_key(*name)).gather();
+        let imported: BTreeMap<_, _> = known.iter().filter(|(name, _)| !damaged.contains_key(*name)).gather();
         if let Ok(text) = serde_json::to_vec(&imported) {
             let _ = fs::write(&marks, text);
         }
@@ -130,8 +130,8 @@ fn is_hidden(entry: &fs::DirEntry) -> bool {
 pub(crate) async fn import_new(
     puller: &Puller,
     folder: &Path,
-    known: &mut OrdMap<String, Mark>,
-    damaged: &mut OrdMap<String, String>,
+    known: &mut BTreeMap<String, Mark>,
+    damaged: &mut BTreeMap<String, String>,
     first: bool,
 ) -> Option<Duration> {
     let mut files: Vec<(bool, String, PathBuf, fs::Metadata)> = Vec::new();
@@ -147,7 +147,7 @@ pub(crate) async fn import_new(
         }
     }
     files.order_by(|(list, name, ..), (other_list, other, ..)| (list, name).cmp(&(other_list, other)));
-    let (mut again, mut seen) = (None, OrdMap::new());
+    let (mut again, mut seen) = (None, BTreeMap::new());
     for (list, name, path, data) in files {
         let mark = (data.ino(), data.size(), data.mtime(), data.mtime_nsec());
         let fresh = data.modified().ok().and_then(|time| time.elapsed().ok()).is_some_and(|age| age < SETTLED);

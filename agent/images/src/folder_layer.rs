@@ -7,6 +7,7 @@
 //! That layer also covers folders with whiteouts in the lowest layer: overlayfs lists the whiteouts of a folder that it does
 //! not merge with another.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -14,7 +15,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use nix::sys::stat::{Mode, fchmod, mkdirat};
 use rustix::fs::{Dir, FileType, Timespec, Timestamps, XattrFlags, fgetxattr, flistxattr, fsetxattr, fstat, futimens};
 
@@ -50,14 +50,14 @@ struct Sources {
 }
 
 /// The folders of a folder layer. Parents sort before their children.
-type Plan = OrdMap<PathBuf, Sources>;
+type Plan = BTreeMap<PathBuf, Sources>;
 
 #[derive(PartialEq, Eq)]
 struct Attributes {
     mode: u32,
     uid: u32,
     gid: u32,
-    extended: OrdMap<Vec<u8>, Vec<u8>>,
+    extended: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl ImageStore {
@@ -119,7 +119,7 @@ impl Attributes {
             Err(rustix::io::Errno::NOTSUP) => 0,
             other => other?,
         };
-        let (names, mut extended) = (buffer[..length].to_vec(), OrdMap::new());
+        let (names, mut extended) = (buffer[..length].to_vec(), BTreeMap::new());
         for name in names.split(|&byte| byte == 0).filter(|name| !name.is_empty() && !name.starts_with(b"trusted.")) {
             let length = fgetxattr(folder, name, &mut buffer[..])?;
             extended.insert(name.to_vec(), buffer[..length].to_vec());
@@ -160,7 +160,7 @@ fn plan(layers: &[Layer<'_>]) -> io::Result<Option<Plan>> {
                 reserve(&mut memory, path)?;
             }
         }
-        let mut names = OrdSet::new();
+        let mut names = BTreeSet::new();
         for layer in merged.iter().map(|&position| &layers[position]).filter(|layer| layer.searched) {
             for name in subfolders(resolve(&layer.root, &path, FOLDER)?)? {
                 let child = path.join(&name);

@@ -1,9 +1,9 @@
 //! Images from archives and from the program itself.
 
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::Path;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 
 use super::archive::{Archive, ArchivedImage, digest_of};
@@ -66,7 +66,7 @@ impl ImageStore {
                 let paths = image.names.iter().filter_map(|name| Some(name.split_once('/')?.1));
                 let more = paths
                     .flat_map(|path| self.extra_registries.iter().map(move |registry| format!("{registry}/{path}")));
-                let more: OrdSet<String> = more.filter(|name| !image.names.contains(name)).gather();
+                let more: BTreeSet<String> = more.filter(|name| !image.names.contains(name)).gather();
                 image.names.extend(more);
             }
             match self.add(&image, |layer| archive.layer(layer), origin) {

@@ -1,9 +1,8 @@
 //! Images from the store of another runtime, layer by layer.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
-
-use coracle_apimachinery::collections::OrdMap;
 
 use super::access::{Access, SecretRef};
 use super::archive::{ArchivedImage, decompressed, digest_of};
@@ -68,7 +67,7 @@ impl ImageStore {
     ///
     /// # Errors
     /// When it is missing, or the index cannot be written.
-    pub fn restrict(&self, id: &str, secrets: &OrdMap<String, Vec<SecretRef>>) -> ImageResult<()> {
+    pub fn restrict(&self, id: &str, secrets: &BTreeMap<String, Vec<SecretRef>>) -> ImageResult<()> {
         self.change(|index| {
             let stored = index.images.get_mut(id).ok_or_else(|| ImageError::NotFound(id.to_owned()))?;
             stored.access = Some(secrets.iter().map(|(name, all)| (name.clone(), Access::of_secrets(all))).collect());

@@ -3,9 +3,9 @@
 //! Field names match in any letter case. A repeated field is read again into the same value: the last string or list wins,
 //! objects merge. `null` empties a list, map or option and leaves everything else as it is. Invalid UTF-8 is replaced.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::scan;
 use serde::de::{Error as _, IgnoredAny, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -86,7 +86,7 @@ impl<T: Field + Default> Field for Vec<T> {
     }
 }
 
-impl<T: Field + Default> Field for OrdMap<String, T> {
+impl<T: Field + Default> Field for BTreeMap<String, T> {
     fn read(&mut self, json: &str) -> Result<()> {
         if is_null(json) {
             self.clear();

@@ -1,5 +1,6 @@
 //! Unpacked layers: who needs them, and when they go.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;
@@ -7,7 +8,6 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use coracle_host::tree;
 use nix::fcntl::{Flock, FlockArg};
@@ -48,7 +48,7 @@ impl ImageStore {
                 whole
             });
             // Others place layers under the same lock.
-            let known: OrdSet<String> = layers.keys().map(|layer| short(layer)).gather();
+            let known: BTreeSet<String> = layers.keys().map(|layer| short(layer)).gather();
             let entries = fs::read_dir(self.folder.join("layers")).into_iter().flatten().flatten();
             let unknown = entries.filter(|entry| !known.contains(&*entry.file_name().to_string_lossy()));
             Ok(unknown.filter_map(|entry| self.discard(&entry.path())).collect::<Vec<_>>())
@@ -165,7 +165,7 @@ impl ImageStore {
         if self.agent.is_none() {
             return Ok(0);
         }
-        let held: OrdSet<String> =
+        let held: BTreeSet<String> =
             self.held.lock().values().flat_map(|layers| layers.split(':').map(str::to_owned)).gather();
         let (doomed, mut freed) = self.change(|index| {
             index.claimed.retain(|layer, _| !is_older(&self.layer_path(layer), age));
@@ -281,7 +281,7 @@ fn remove_all(paths: impl IntoIterator<Item = PathBuf>) {
     }
 }
 
-fn used(index: &Index) -> OrdSet<String> {
+fn used(index: &Index) -> BTreeSet<String> {
     index.images.values().flat_map(|stored| stored.all_layers().cloned()).gather()
 }
 

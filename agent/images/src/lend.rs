@@ -3,12 +3,12 @@
 //! A borrowed layer is a symbolic link in `layers/`. Removing it removes the link, and an agent forgets an image whose link
 //! dangles when it starts.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::cluster_images;
 
@@ -54,7 +54,7 @@ impl ImageStore {
                 }
                 let missing = stored.all_layers().filter(|layer| !index.layers.contains_key(*layer));
                 let size = |layer: &String| offered.layers.get(layer).copied().unwrap_or_default();
-                let missing: OrdMap<String, u64> = missing.map(|layer| (layer.clone(), size(layer))).gather();
+                let missing: BTreeMap<String, u64> = missing.map(|layer| (layer.clone(), size(layer))).gather();
                 if index.layers.values().chain(missing.values()).sum::<u64>() > limit {
                     left_behind += 1;
                 } else if self.take_layers(donor, missing, index)? {
@@ -68,7 +68,7 @@ impl ImageStore {
     }
 
     /// Returns whether the cache has all of them afterwards.
-    fn take_layers(&self, donor: &ImageStore, layers: OrdMap<String, u64>, index: &mut Index) -> ImageResult<bool> {
+    fn take_layers(&self, donor: &ImageStore, layers: BTreeMap<String, u64>, index: &mut Index) -> ImageResult<bool> {
         for (layer, size) in layers {
             let source = donor.layer_path(&layer);
             let target = self.layer_path(&layer);
@@ -118,7 +118,7 @@ mod tests {
         let access = everyone.map(|everyone| {
             let mut access = Access::default();
             access.everyone = everyone;
-            OrdMap::from([(repository.to_owned(), access)])
+            BTreeMap::from([(repository.to_owned(), access)])
         });
         let image = Image { id: id.clone(), repo_tags: vec![format!("{repository}:1")], ..Image::default() };
         let stored = Stored { image, layers: vec![id.clone()], access, ..Stored::default() };

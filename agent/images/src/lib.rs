@@ -81,10 +81,10 @@ pub use pull::{Puller, Requester};
 pub use reference::Reference;
 pub use store::{BUILTIN_PREFIX, ImageStore};
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdMap;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
@@ -178,7 +178,7 @@ pub struct ImageConfig {
     pub working_dir: String,
     pub stop_signal: String,
     pub volumes: Vec<String>,
-    pub labels: OrdMap<String, String>,
+    pub labels: BTreeMap<String, String>,
     /// The platform that the image states, such as `linux/arm64`, if this machine's processor does not run it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub foreign_platform: String,

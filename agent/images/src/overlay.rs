@@ -1,11 +1,11 @@
 //! Mounts unpacked layers with overlayfs, for root filesystems and image volumes.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
-use coracle_apimachinery::collections::OrdSet;
 use nix::errno::Errno;
 use nix::mount::MsFlags;
 use nix::sched::{CloneFlags, unshare};
@@ -31,7 +31,7 @@ pub struct Upper<'a> {
 /// overlayfs refuses a folder that is listed twice. The highest occurrence hides everything of the lower ones.
 #[must_use]
 pub fn stack(layers: &[String]) -> Vec<&str> {
-    let mut seen = OrdSet::new();
+    let mut seen = BTreeSet::new();
     layers.iter().rev().map(String::as_str).filter(|layer| seen.insert(*layer)).collect()
 }
 

@@ -1,20 +1,20 @@
 //! One pull at a time for a name and its credentials, so that replicas cost a registry one pull.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use coracle_apimachinery::collections::OrdMap;
 use parking_lot::Mutex;
 
 /// When the last finished pull began, and its result.
 type Last<T> = tokio::sync::Mutex<Option<(Instant, T)>>;
 
 /// Pulls that are running or waiting, by what they have in common.
-pub(crate) struct PullQueue<K, T>(Mutex<OrdMap<K, Weak<Last<T>>>>);
+pub(crate) struct PullQueue<K, T>(Mutex<BTreeMap<K, Weak<Last<T>>>>);
 
 impl<K, T> Default for PullQueue<K, T> {
     fn default() -> Self {
-        Self(Mutex::new(OrdMap::new()))
+        Self(Mutex::new(BTreeMap::new()))
     }
 }
 

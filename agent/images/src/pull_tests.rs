@@ -1,6 +1,6 @@
+use std::collections::BTreeMap;
 use std::fs;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_http::tls::testing::Identity;
 use futures::FutureExt;
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ mod pushed;
 mod reuse;
 
 /// What a registry holds: by the last part of the path.
-type Content = Arc<Mutex<OrdMap<String, Vec<u8>>>>;
+type Content = Arc<Mutex<BTreeMap<String, Vec<u8>>>>;
 
 fn put(content: &Content, bytes: Vec<u8>) -> serde_json::Value {
     let digest = digest_of(&bytes);
@@ -275,14 +275,14 @@ async fn images_of_a_list_are_pulled_and_stay_as_long_as_it() {
     let (node, folder) = (Node::new(), tempfile::tempdir().unwrap());
     let list = folder.path().join("list.txt");
     let host = &registry.host;
-    let mut known = OrdMap::new();
+    let mut known = BTreeMap::new();
     fs::write(&list, format!("# for later\n\n {host}/app:1 \n{host}/app:2\n")).unwrap();
-    let again = import_new(&node.puller, folder.path(), &mut known, &mut OrdMap::new(), true).await;
+    let again = import_new(&node.puller, folder.path(), &mut known, &mut BTreeMap::new(), true).await;
     assert!(again.is_some() && known.is_empty(), "one is missing and is tried again");
     fs::write(&list, format!("{host}/app:1\n")).unwrap();
-    assert!(import_new(&node.puller, folder.path(), &mut known, &mut OrdMap::new(), false).await.is_none());
+    assert!(import_new(&node.puller, folder.path(), &mut known, &mut BTreeMap::new(), false).await.is_none());
     let before = registry.requests().len();
-    assert!(import_new(&node.puller, folder.path(), &mut known, &mut OrdMap::new(), false).await.is_none());
+    assert!(import_new(&node.puller, folder.path(), &mut known, &mut BTreeMap::new(), false).await.is_none());
     assert_eq!(registry.requests().len(), before, "an unchanged list is left alone");
     let collector = Collector::new(node.store.clone(), Thresholds::default());
     assert_eq!((collector.remove_unused().unwrap(), node.count("layers")), (0, 1));
@@ -342,8 +342,8 @@ async fn archives_in_subfolders_are_imported_and_satisfy_a_list() {
     fs::write(folder.join("a/b/app.TAR"), archive(&name)).unwrap();
     fs::write(folder.join("a/other.bak"), archive("other")).unwrap();
     fs::write(folder.join("list.TXT"), &name).unwrap();
-    let mut known = OrdMap::new();
-    assert_eq!(import_new(&node.puller, &folder, &mut known, &mut OrdMap::new(), true).await, None);
+    let mut known = BTreeMap::new();
+    assert_eq!(import_new(&node.puller, &folder, &mut known, &mut BTreeMap::new(), true).await, None);
     assert_eq!(known.keys().collect::<Vec<_>>(), ["a/b/app.TAR", "list.TXT"]);
     assert_eq!(node.store.list().unwrap()[0].repo_tags, [name]);
 }
@@ -354,7 +354,7 @@ async fn a_damaged_archive_is_reported_until_it_is_removed() {
     let archive = folder.path().join("broken.tar");
     fs::write(&archive, [7; 5000]).unwrap();
     fs::File::options().write(true).open(&archive).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
-    let (mut known, mut damaged) = (OrdMap::new(), OrdMap::new());
+    let (mut known, mut damaged) = (BTreeMap::new(), BTreeMap::new());
     for _ in 0..2 {
         import_new(&node.puller, folder.path(), &mut known, &mut damaged, false).await;
         assert_eq!(damaged.keys().collect::<Vec<_>>(), ["broken.tar"]);

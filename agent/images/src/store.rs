@@ -12,13 +12,12 @@
 //! ```
 //! A layer is complete when its folder has its final name; an image is in the index only after its layers are on disk.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::mirror;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::{cluster_images, files};
@@ -52,7 +51,7 @@ pub(crate) struct Stored {
     pub(crate) folders_checked: bool,
     /// Who may use it, by repository. `None`: no pod pulled it, it is for all.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) access: Option<OrdMap<String, Access>>,
+    pub(crate) access: Option<BTreeMap<String, Access>>,
     /// The file in the images folder that brought it. It stays as long as that is there.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) keeper: Option<PathBuf>,
@@ -61,19 +60,19 @@ pub(crate) struct Stored {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Index {
-    pub(crate) images: OrdMap<String, Stored>,
+    pub(crate) images: BTreeMap<String, Stored>,
     /// Bytes of each unpacked layer by diff id.
-    pub(crate) layers: OrdMap<String, u64>,
+    pub(crate) layers: BTreeMap<String, u64>,
     /// Layers that an import or a pull is about to use, with the boot in which they were unpacked: a power cut may have taken
     /// what was not yet written to disk.
-    #[serde(skip_serializing_if = "OrdMap::is_empty")]
-    pub(crate) claimed: OrdMap<String, String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) claimed: BTreeMap<String, String>,
     /// Of the layers and images that pods have pulled, by id.
-    #[serde(skip_serializing_if = "OrdMap::is_empty")]
-    pub(crate) charges: OrdMap<String, Charge>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) charges: BTreeMap<String, Charge>,
     /// By diff id. A release that does not check proofs drops them when it changes the index.
-    #[serde(skip_serializing_if = "OrdMap::is_empty")]
-    pub(crate) proofs: OrdMap<String, Proofs>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) proofs: BTreeMap<String, Proofs>,
 }
 
 /// An image whose layers are in the store.
@@ -225,7 +224,7 @@ impl ImageStore {
         let layers = &[diff_ids, folder_layer.as_slice()].concat();
         self.write_back(layers)?;
         self.change(|index| {
-            let distinct: OrdSet<&String> = layers.iter().gather();
+            let distinct: BTreeSet<&String> = layers.iter().gather();
             let size: Option<u64> = distinct.into_iter().map(|layer| index.layers.get(layer)).sum();
             let Some(size) = size else { return Ok(None) };
             for layer in layers {
@@ -237,7 +236,7 @@ impl ImageStore {
             }
             let access = new.pulled.as_ref().and_then(|(repository, used)| {
                 // What the administrator has put here stays for all.
-                let mut access = known.map_or_else(|| Some(OrdMap::new()), |known| known.access.clone())?;
+                let mut access = known.map_or_else(|| Some(BTreeMap::new()), |known| known.access.clone())?;
                 record_pull(&mut access, repository.clone(), used.as_ref());
                 Some(access)
             });
@@ -391,7 +390,7 @@ pub(crate) fn find<'a>(index: &'a Index, reference: &str) -> Option<&'a Stored> 
 }
 
 /// A pushed image gets an entry that allows nobody, because only a server decides on it. Earlier releases read it the same way.
-fn record_pull(access: &mut OrdMap<String, Access>, repository: String, used: Option<&PullCredentials>) {
+fn record_pull(access: &mut BTreeMap<String, Access>, repository: String, used: Option<&PullCredentials>) {
     let is_pushed = cluster_images::is_in_domain(&repository);
     let entry = access.entry(repository).or_default();
     if !is_pushed {

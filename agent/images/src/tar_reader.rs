@@ -3,13 +3,12 @@
 //! The `tar` crate rejects or misreads streams that occur in images: attribute values that contain a newline (some file
 //! capabilities), blank numeric fields, links and folders with a size, sparse files in PAX format, a missing final padding.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
-
-use coracle_apimachinery::collections::OrdMap;
 
 use super::bounds::drain;
 
@@ -20,7 +19,7 @@ const MAX_HEADERS: u64 = 1 << 20;
 const WRITE_SIZE: u64 = 256 << 10;
 
 /// Records of a PAX header.
-type Records = OrdMap<Vec<u8>, Vec<u8>>;
+type Records = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// The type of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

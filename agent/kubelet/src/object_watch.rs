@@ -1,13 +1,13 @@
 //! Wakes pod workers when a ConfigMap or Secret of theirs changes: one watch per object that somebody mounts. The pods of a
 //! namespace share one for ClusterTrustBundles.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::resource::CLUSTER_TRUST_BUNDLES;
 use coracle_apimachinery::client::watch::{Event, Target, Watcher};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_tasks::Task;
 use coracle_volumes::pod_volumes::{TRUST_BUNDLES, Watched};
 use parking_lot::Mutex;
@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(60);
 const POLLED: &str = "";
 
 struct Entry {
-    followers: OrdMap<String, Arc<Notify>>,
+    followers: BTreeMap<String, Arc<Notify>>,
     stop: CancellationToken,
 }
 
@@ -30,7 +30,7 @@ struct Entry {
 pub struct ObjectWatches {
     client: Client,
     shutdown: CancellationToken,
-    entries: Arc<Mutex<OrdMap<Watched, Entry>>>,
+    entries: Arc<Mutex<BTreeMap<Watched, Entry>>>,
 }
 
 impl ObjectWatches {
@@ -40,7 +40,7 @@ impl ObjectWatches {
     }
 
     /// From now on `wake` is notified about exactly these objects on behalf of the pod `uid`.
-    pub fn follow(&self, uid: &str, objects: &OrdSet<Watched>, wake: &Arc<Notify>) {
+    pub fn follow(&self, uid: &str, objects: &BTreeSet<Watched>, wake: &Arc<Notify>) {
         let mut entries = self.entries.lock();
         entries.retain(|object, entry| {
             if !objects.contains(object) {
@@ -61,7 +61,7 @@ impl ObjectWatches {
                 let stop = self.shutdown.child_token();
                 let task = Task::ObjectWatch.until(&stop).about(&format!("{}/{}", object.namespace, object.name));
                 coracle_tasks::spawn(task.run((self.clone(), object.clone()), |(watches, object)| watches.run(object)));
-                Entry { followers: OrdMap::new(), stop }
+                Entry { followers: BTreeMap::new(), stop }
             });
             entry.followers.insert(uid.to_owned(), wake.clone());
         }
@@ -69,7 +69,7 @@ impl ObjectWatches {
 
     /// The pod is gone.
     pub fn forget(&self, uid: &str) {
-        self.follow(uid, &OrdSet::new(), &Arc::new(Notify::new()));
+        self.follow(uid, &BTreeSet::new(), &Arc::new(Notify::new()));
     }
 
     fn wake(&self, object: &Watched) {

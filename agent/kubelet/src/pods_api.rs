@@ -1,9 +1,9 @@
 //! The pods API (`pods/v1alpha1` of `k8s.io/kubelet`, KEP-4188): the node's pods with the statuses that it computed last, for
 //! programs on the node. Nothing is kept for it; each watch remembers what it has sent.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::grpc::{Call, Code, GrpcError, Reply};
 use coracle_schema::proto;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
@@ -99,8 +99,8 @@ fn encode(pod: &Pod) -> Vec<u8> {
 }
 
 /// By uid.
-fn snapshot(statuses: &PodStatuses) -> OrdMap<String, Shown> {
-    let mut all = OrdMap::new();
+fn snapshot(statuses: &PodStatuses) -> BTreeMap<String, Shown> {
+    let mut all = BTreeMap::new();
     for (uid, one) in statuses.read().iter() {
         all.insert(uid.clone(), Shown { pod: one.pod.clone(), packed: one.packed.clone(), status: one.status.clone() });
     }
@@ -129,7 +129,7 @@ fn start_watch(changes: &PodChanges, statuses: &PodStatuses) -> mpsc::Receiver<E
     let (mut changes, statuses, (sender, events)) =
         (changes.is_complete.subscribe(), statuses.clone(), mpsc::channel(1));
     coracle_tasks::spawn(async move {
-        let mut sent = OrdMap::new();
+        let mut sent = BTreeMap::new();
         send_changes(&mut sent, &statuses, &sender).await?;
         sender.send(Event { kind: INITIAL_SYNC_COMPLETE, pod: Vec::new() }).await.ok()?;
         loop {
@@ -144,7 +144,7 @@ fn start_watch(changes: &PodChanges, statuses: &PodStatuses) -> mpsc::Receiver<E
 
 /// `None` when the client has gone.
 async fn send_changes(
-    sent: &mut OrdMap<String, Shown>,
+    sent: &mut BTreeMap<String, Shown>,
     statuses: &PodStatuses,
     sender: &mpsc::Sender<Event>,
 ) -> Option<()> {

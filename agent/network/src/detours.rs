@@ -7,11 +7,11 @@
 //! An endpoint can arrive before its Node, or before the path to that node. It is withheld meanwhile if it may need encryption.
 //! The same holds while a node changes its address, and its Node, its path and its pods do not agree yet.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use coracle_apimachinery::address::is_private;
 use coracle_apimachinery::client::watch::Event;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_common::overlay::OverlayBackend;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -31,9 +31,9 @@ pub(crate) struct Detour {
 /// The addresses that are replaced. It has no node while this one reaches its peers at their own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Detours {
-    pub(crate) by_node: OrdMap<String, Vec<Detour>>,
+    pub(crate) by_node: BTreeMap<String, Vec<Detour>>,
     /// The addresses that several nodes have.
-    pub(crate) shared: OrdSet<IpAddr>,
+    pub(crate) shared: BTreeSet<IpAddr>,
     /// How the other nodes may reach this one in turn.
     pub(crate) own: Vec<Detour>,
     /// It is `None` without an overlay, and then no node can get a detour.
@@ -47,9 +47,9 @@ pub(crate) struct Overlay {
     scope: Scope,
     own_addresses: Vec<IpAddr>,
     /// The nodes that are known to have a detour, or to need none.
-    decided: OrdSet<String>,
+    decided: BTreeSet<String>,
     /// Those of the other nodes that have a path.
-    addresses: OrdMap<String, Addresses>,
+    addresses: BTreeMap<String, Addresses>,
 }
 
 /// The addresses that the pods of a node can have, according to its Node.
@@ -153,12 +153,12 @@ pub(crate) struct Tracker {
     pub pod_ranges: Option<PodRanges>,
     /// This node's addresses at the start, which count until its Node is known.
     first_addresses: Vec<IpAddr>,
-    nodes: OrdMap<String, Vec<Detour>>,
-    addresses: OrdMap<String, Addresses>,
+    nodes: BTreeMap<String, Vec<Detour>>,
+    addresses: BTreeMap<String, Addresses>,
     /// The nodes that still run k3s, which get no path.
-    pending: OrdSet<String>,
+    pending: BTreeSet<String>,
     /// What the list in progress has not shown yet.
-    unseen: OrdSet<String>,
+    unseen: BTreeSet<String>,
     current: Detours,
 }
 
@@ -171,10 +171,10 @@ impl Tracker {
             scope: Scope::default(),
             pod_ranges: None,
             first_addresses,
-            nodes: OrdMap::new(),
-            addresses: OrdMap::new(),
-            pending: OrdSet::new(),
-            unseen: OrdSet::new(),
+            nodes: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            pending: BTreeSet::new(),
+            unseen: BTreeSet::new(),
             current: Detours::default(),
         }
     }
@@ -218,7 +218,7 @@ impl Tracker {
     }
 
     /// Returns the detours if they have changed.
-    pub fn update(&mut self, paths: &OrdMap<String, PeerPath>) -> Option<Detours> {
+    pub fn update(&mut self, paths: &BTreeMap<String, PeerPath>) -> Option<Detours> {
         let own = self.nodes.get(&self.own_name).cloned().unwrap_or_default();
         let mut next = Detours { overlay: self.overlay(&own, paths), ..Detours::default() };
         for (name, path) in paths {
@@ -229,7 +229,7 @@ impl Tracker {
             }
         }
         if !next.by_node.is_empty() {
-            let mut seen = OrdSet::new();
+            let mut seen = BTreeSet::new();
             let addresses = self.nodes.values().flatten().map(|detour| detour.address);
             next.shared.extend(addresses.filter(|address| !seen.insert(*address)));
         }
@@ -245,15 +245,15 @@ impl Tracker {
         Some(next)
     }
 
-    fn overlay(&self, own: &[Detour], paths: &OrdMap<String, PeerPath>) -> Option<Overlay> {
+    fn overlay(&self, own: &[Detour], paths: &BTreeMap<String, PeerPath>) -> Option<Overlay> {
         let pod_ranges = self.pod_ranges.clone()?;
         let own_addresses = if own.is_empty() {
             self.first_addresses.clone()
         } else {
             own.iter().map(|detour| detour.address).collect()
         };
-        let mut decided: OrdSet<String> = self.pending.iter().chain([&self.own_name]).cloned().collect();
-        let mut addresses = OrdMap::new();
+        let mut decided: BTreeSet<String> = self.pending.iter().chain([&self.own_name]).cloned().collect();
+        let mut addresses = BTreeMap::new();
         for (name, path) in paths {
             let Some((detours, known)) = self.nodes.get(name).zip(self.addresses.get(name)) else { continue };
             // With `wireguard-native`, a path may lead to the address of a NAT, and is always encrypted.
@@ -371,9 +371,9 @@ pub(crate) mod tests {
     pub fn joining() -> [Detours; 3] {
         let mut tracker = Tracker::new("here".into(), OverlayBackend::Vxlan, vec![ip("192.168.1.10")]);
         tracker.pod_ranges = Some(PodRanges(vec!["10.42.0.0/16".parse().unwrap()]));
-        let unknown = tracker.update(&OrdMap::new()).unwrap();
+        let unknown = tracker.update(&BTreeMap::new()).unwrap();
         events().for_each(|event| assert!(tracker.take(&event)));
-        tracker.update(&OrdMap::new());
+        tracker.update(&BTreeMap::new());
         let without_path = tracker.current.clone();
         let (name, path) = entry("vps", Path::Checking, "198.51.100.1");
         let path = PeerPath { encryption: Some(Encryption::Tls), needs_encryption: true, ..path };
@@ -389,7 +389,7 @@ pub(crate) mod tests {
         }
         let mut tracker = tracker(OverlayBackend::Vxlan);
         let withholds = |tracker: &mut Tracker| {
-            tracker.update(&OrdMap::new());
+            tracker.update(&BTreeMap::new());
             tracker.current.withholds("k3s", ip("198.51.100.9"), true)
         };
         assert!(!withholds(&mut tracker), "there is no overlay");
@@ -414,7 +414,7 @@ pub(crate) mod tests {
         let mut tracker = tracker(OverlayBackend::Vxlan);
         // The node's range lies outside those that this node has started with.
         tracker.pod_ranges = Some(PodRanges(vec!["10.42.0.0/24".parse().unwrap()]));
-        let private = OrdMap::from([entry("home", Path::Direct, old)]);
+        let private = BTreeMap::from([entry("home", Path::Direct, old)]);
         let before = tracker.update(&private).unwrap();
         assert!(before.withholds("home", ip(new), true));
         assert!(!before.withholds("home", ip(new), false), "a manual endpoint may have any address");
@@ -496,7 +496,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_wireguard_node_accepts_detours_although_it_sees_no_nat() {
-        let paths = OrdMap::from([entry("office", Path::Direct, "172.16.0.2")]);
+        let paths = BTreeMap::from([entry("office", Path::Direct, "172.16.0.2")]);
         let mut tracker = tracker(OverlayBackend::WireguardNative);
         for (name, address, overlay) in [("here", "192.168.1.10", "10.42.0.1"), ("vps", "198.51.100.1", "10.42.4.1")] {
             tracker.own_name = name.into();
@@ -528,7 +528,7 @@ pub(crate) mod tests {
     #[test]
     fn a_cluster_without_the_switch_has_no_detours() {
         let mut tracker = tracker(OverlayBackend::Vxlan);
-        let paths = OrdMap::from([entry("twin", Path::Checking, "192.168.1.10")]);
+        let paths = BTreeMap::from([entry("twin", Path::Checking, "192.168.1.10")]);
         assert!(tracker.update(&paths).is_some());
         tracker.is_enabled = false;
         assert_eq!(tracker.update(&paths), Some(Detours::default()));

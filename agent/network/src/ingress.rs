@@ -1,10 +1,9 @@
 //! What the ingress proxy needs to know of Services and Nodes, taken from the watches that every node has anyway.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use coracle_apimachinery::client::watch::{Event, RawObject};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ingress_ports::{HOLDERS_ANNOTATION, PortHolders};
 use coracle_apimachinery::json::items;
 use coracle_common::ingress::{
@@ -24,7 +23,7 @@ pub struct View {
     /// Whether Services and Nodes have been listed, by a server or from disk.
     pub is_listed: (bool, bool),
     /// The ports of all routes; `None` without routes.
-    pub ports: Option<OrdSet<u16>>,
+    pub ports: Option<BTreeSet<u16>>,
     /// The Services that had those ports first.
     pub holders: PortHolders,
     /// Those of them that the administrator has declared, which may be below 1024.
@@ -36,7 +35,7 @@ pub struct View {
     /// The labels of the Nodes leave this one without a proxy.
     pub is_excluded: bool,
     /// The Services that have node ports or external addresses.
-    pub exposed: OrdMap<Key, Service>,
+    pub exposed: BTreeMap<Key, Service>,
     /// The addresses in this node's status.
     pub addresses: Vec<IpAddr>,
     /// This node's report, as the API has it.
@@ -68,7 +67,7 @@ impl View {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sources {
     /// Of all nodes.
-    pub all: OrdSet<IpAddr>,
+    pub all: BTreeSet<IpAddr>,
     /// Of this node.
     pub own: Vec<IpAddr>,
 }
@@ -77,12 +76,12 @@ pub struct Sources {
 pub(crate) struct Tracker {
     node_name: String,
     view: watch::Sender<View>,
-    sources: OrdMap<String, Vec<IpAddr>>,
+    sources: BTreeMap<String, Vec<IpAddr>>,
     /// The ingress label of the nodes that have one.
     labels: BTreeMap<String, String>,
     /// What the lists in progress have not shown yet.
-    unseen_services: OrdSet<Key>,
-    unseen_nodes: Option<OrdSet<String>>,
+    unseen_services: BTreeSet<Key>,
+    unseen_nodes: Option<BTreeSet<String>>,
 }
 
 pub(crate) fn own_service() -> Key {
@@ -94,9 +93,9 @@ impl Tracker {
         Self {
             node_name,
             view,
-            sources: OrdMap::new(),
+            sources: BTreeMap::new(),
             labels: BTreeMap::new(),
-            unseen_services: OrdSet::new(),
+            unseen_services: BTreeSet::new(),
             unseen_nodes: None,
         }
     }

@@ -3,10 +3,10 @@
 //! Routes, routing rules, the DNS address and the overlay's port cannot carry an instance's ID, so a namespace has room for one
 //! node. The owner is recognized by its links and tables, which stay while its process is stopped, as its pods do.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::findings::Finding;
 use coracle_common::instance::Instance;
 use ipnet::IpNet;
@@ -101,7 +101,7 @@ pub(crate) fn finding(instance_id: &str) -> Result<Option<Finding>, NetlinkError
     }))
 }
 
-fn owners() -> Result<OrdSet<Instance>, NetlinkError> {
+fn owners() -> Result<BTreeSet<Instance>, NetlinkError> {
     let mut owners = owners_of_links()?;
     // With CNI plug-ins an instance has only tables. A kernel without nftables has none.
     if let Ok(mut socket) = Socket::netfilter() {
@@ -110,7 +110,7 @@ fn owners() -> Result<OrdSet<Instance>, NetlinkError> {
     Ok(owners)
 }
 
-fn owners_of_links() -> Result<OrdSet<Instance>, NetlinkError> {
+fn owners_of_links() -> Result<BTreeSet<Instance>, NetlinkError> {
     let links = Socket::route()?.links()?;
     Ok(links.iter().filter_map(|link| Instance::named(link.alias.split_once(' ')?.0)).collect())
 }

@@ -5,14 +5,13 @@
 //! The file of a detached pod moves to the pod's folder, so that its next sandbox gets the same addresses. Without a server, other
 //! nodes could not learn of new ones.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -63,16 +62,16 @@ pub struct Attachment {
 pub struct Ipam {
     directory: PathBuf,
     ranges: Vec<IpNet>,
-    attachments: OrdMap<String, Attachment>,
+    attachments: BTreeMap<String, Attachment>,
     /// Where the search for a free address begins, so that an address rests before it is used again.
-    cursor: OrdMap<IpNet, u128>,
+    cursor: BTreeMap<IpNet, u128>,
     /// Released addresses, oldest first. They are used last: other nodes' network policies may still take one for its last pod.
     released: VecDeque<IpAddr>,
     handovers: Handovers,
 }
 
 /// Addresses that have got a new pod lately, with its uid and the time. The kernel may still have notes about their previous pods.
-pub(crate) type Handovers = OrdMap<IpAddr, (String, Instant)>;
+pub(crate) type Handovers = BTreeMap<IpAddr, (String, Instant)>;
 
 impl Ipam {
     /// Reads what is on disk. A file that cannot be understood is removed: it is of a pod before a power cut.
@@ -170,7 +169,8 @@ impl Ipam {
         if self.ranges.is_empty() {
             return Err(NetworkError::NoPodCidr);
         }
-        let mut used: OrdSet<IpAddr> = self.attachments.values().flat_map(|attachment| attachment.ips.clone()).gather();
+        let mut used: BTreeSet<IpAddr> =
+            self.attachments.values().flat_map(|attachment| attachment.ips.clone()).gather();
         self.released.retain(|ip| !used.contains(ip));
         used.extend(&self.released);
         let mut ips = Vec::new();
@@ -278,7 +278,7 @@ pub fn write_by_rename(path: &Path, value: &impl Serialize) -> io::Result<()> {
 }
 
 /// The first free address at or after the cursor (a count from the range's begin), and the cursor behind it.
-fn free(range: IpNet, used: &OrdSet<IpAddr>, cursor: u128) -> Option<(IpAddr, u128)> {
+fn free(range: IpNet, used: &BTreeSet<IpAddr>, cursor: u128) -> Option<(IpAddr, u128)> {
     let bits = u32::from(range.max_prefix_len() - range.prefix_len());
     let size = 1_u128.checked_shl(bits).unwrap_or(u128::MAX);
     // The last address of an IPv4 range is its broadcast address.

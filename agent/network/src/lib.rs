@@ -93,11 +93,10 @@ pub mod sysctl;
 pub mod teardown;
 mod tunnels;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use coracle_apimachinery::collections::OrdSet;
 use futures::future::BoxFuture;
 
 pub use config::NetworkConfig;
@@ -172,7 +171,7 @@ pub trait PodNetwork: Send + Sync {
     fn detach<'a>(&'a self, uid: &'a str) -> BoxFuture<'a, Result<(), NetworkError>>;
 
     /// Detaches every pod that is not in `live`: called once at start, after the runtime has found its sandboxes.
-    fn retain<'a>(&'a self, live: &'a OrdSet<String>) -> BoxFuture<'a, Result<(), NetworkError>>;
+    fn retain<'a>(&'a self, live: &'a BTreeSet<String>) -> BoxFuture<'a, Result<(), NetworkError>>;
 
     /// As [`attach`](Self::attach), but through CNI plug-ins if the node has any.
     fn attach_sandbox<'a>(

@@ -3,11 +3,11 @@
 //! Flannel and kube-proxy may have stopped there, so a machine that has moved keeps what their last rules lead to: the identity of
 //! flannel's VXLAN link, and the addresses of its pods.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::ingress::NAMESPACE;
 use serde::{Deserialize, Serialize};
 
@@ -93,13 +93,13 @@ pub fn keep_addresses(agent_dir: &Path, pods: Vec<FormerPod>) -> io::Result<()> 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Redirects {
     /// The addresses of those nodes.
-    pending: OrdSet<IpAddr>,
+    pending: BTreeSet<IpAddr>,
     replaced: Replaced,
 }
 
 impl Redirects {
     /// `None` without pending nodes.
-    pub(crate) fn load(agent_dir: &Path, pending: &OrdSet<IpAddr>) -> Option<Self> {
+    pub(crate) fn load(agent_dir: &Path, pending: &BTreeSet<IpAddr>) -> Option<Self> {
         (!pending.is_empty()).then(|| {
             // A machine that never ran flannel has no such file.
             let bytes = std::fs::read(agent_dir.join(REPLACED_FILE)).unwrap_or_default();

@@ -7,11 +7,11 @@ mod start;
 mod takeover;
 mod watches;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::failover::Sighting;
 use ipnet::IpNet;
 use parking_lot::Mutex;
@@ -201,12 +201,12 @@ impl Network {
     }
 
     /// Follows the path to each other node. Only VXLAN and WireGuard have any.
-    pub fn paths(&self) -> watch::Receiver<OrdMap<String, PeerPath>> {
+    pub fn paths(&self) -> watch::Receiver<BTreeMap<String, PeerPath>> {
         self.inner.config.paths.subscribe()
     }
 
     /// The paths with fresh round trips, and with the servers that relay. This takes half a second.
-    pub async fn measure_paths(&self) -> OrdMap<String, PeerPath> {
+    pub async fn measure_paths(&self) -> BTreeMap<String, PeerPath> {
         self.inner.config.paths.measure(&self.inner.config.relay).await
     }
 

@@ -1,11 +1,10 @@
 //! What the network keeps of Node objects, read from their JSON.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use coracle_apimachinery::address::parse_range;
 use coracle_apimachinery::client::watch::Event;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use ipnet::IpNet;
 use serde::Deserialize;
 
@@ -173,15 +172,15 @@ impl Node {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Addresses {
     /// Of type `InternalIP`.
-    pub internal: OrdSet<IpAddr>,
+    pub internal: BTreeSet<IpAddr>,
     /// Of type `ExternalIP`, by the name of each node that has any.
-    pub external: OrdMap<String, Vec<IpAddr>>,
+    pub external: BTreeMap<String, Vec<IpAddr>>,
     /// Of any type.
-    pub all: OrdSet<IpAddr>,
+    pub all: BTreeSet<IpAddr>,
     /// A node serves the metrics port of the DNS.
     pub has_dns_metrics: bool,
     /// Of nodes that still run k3s.
-    pub pending: OrdSet<IpAddr>,
+    pub pending: BTreeSet<IpAddr>,
 }
 
 /// An address, and what is known of its node.
@@ -197,7 +196,7 @@ struct Tracked {
 /// Follows the addresses of all nodes.
 #[derive(Debug, Default)]
 pub(crate) struct AddressTracker {
-    by_node: OrdMap<String, Vec<Tracked>>,
+    by_node: BTreeMap<String, Vec<Tracked>>,
     is_listing: bool,
 }
 

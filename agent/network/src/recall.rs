@@ -3,6 +3,7 @@
 //! One file per object in `DATA/agent/net/<collection>/`, named by a hash, holding what the network reads of it and no
 //! more: heartbeats and the like change nothing and so write nothing. A collection counts once it was listed completely.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::client::watch::{Event, RawObject};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::defaults::WiderDefault;
 use coracle_common::findings::{Code, Finding, Findings};
 use coracle_tasks::Task;
@@ -124,11 +124,11 @@ pub(crate) struct CollectionDir {
     /// The collection has lost an object, and has not been listed since.
     pub(crate) is_damaged: bool,
     /// Hash of the content of each file.
-    written: OrdMap<String, [u8; 8]>,
+    written: BTreeMap<String, [u8; 8]>,
     /// Files that the list in progress has not shown yet.
-    unseen: Option<OrdSet<String>>,
+    unseen: Option<BTreeSet<String>>,
     /// What is to be written, or (`None`) removed.
-    pending: OrdMap<String, Option<Vec<u8>>>,
+    pending: BTreeMap<String, Option<Vec<u8>>>,
     /// A list has just been completed.
     completed: bool,
     /// The number in [`COMPLETE`]; `None` without that file.
@@ -219,9 +219,9 @@ impl CollectionDir {
             directory,
             collection: *collection,
             is_damaged: false,
-            written: OrdMap::new(),
+            written: BTreeMap::new(),
             unseen: None,
-            pending: OrdMap::new(),
+            pending: BTreeMap::new(),
             completed: false,
             marked: None,
         };

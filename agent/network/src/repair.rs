@@ -3,13 +3,13 @@
 //! routing rules, reports what collides with the cluster's network, and lends its threads to [`Tunnels`] and the [`Trigger`] of
 //! the fast path.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::findings::{Code, Finding};
@@ -53,7 +53,7 @@ pub(crate) enum Input {
 }
 
 /// The pods that are attached, by uid. Whoever detaches one takes it out first: as long as the lock is held nothing is mended.
-pub(crate) type Attached = Arc<Mutex<OrdMap<String, AttachedPod>>>;
+pub(crate) type Attached = Arc<Mutex<BTreeMap<String, AttachedPod>>>;
 
 /// An attached pod.
 #[derive(Debug, Clone)]
@@ -99,8 +99,8 @@ pub(crate) fn start(
         tunnels,
         fast_path: switch,
         due: Due::default(),
-        mended: OrdMap::new(),
-        without_gateway: OrdSet::new(),
+        mended: BTreeMap::new(),
+        without_gateway: BTreeSet::new(),
         retry: None,
     };
     sender.send(Input::Disturbed);
@@ -126,9 +126,9 @@ struct Worker {
     fast_path: Switch,
     due: Due,
     /// When links of pods were put back.
-    mended: OrdMap<String, Instant>,
+    mended: BTreeMap<String, Instant>,
     /// The namespaces of sandboxes that do not know their gateway, such as those of previous releases. Routes to them have no source.
-    without_gateway: OrdSet<PathBuf>,
+    without_gateway: BTreeSet<PathBuf>,
     /// When to check again although nothing is new.
     retry: Option<Duration>,
 }
@@ -274,17 +274,17 @@ enum Loss {
 /// The pods of which something is missing.
 fn incomplete<'a>(
     socket: &mut Socket,
-    pods: &'a OrdMap<String, AttachedPod>,
+    pods: &'a BTreeMap<String, AttachedPod>,
 ) -> Result<Vec<(&'a String, &'a AttachedPod, Loss)>, NetworkError> {
     if pods.is_empty() {
         return Ok(Vec::new());
     }
-    let links: OrdMap<String, u32> =
+    let links: BTreeMap<String, u32> =
         socket.links()?.into_iter().filter(|link| link.is_up).map(|link| (link.name, link.index)).gather();
-    let sources: OrdMap<(u32, IpAddr), Option<IpAddr>> =
+    let sources: BTreeMap<(u32, IpAddr), Option<IpAddr>> =
         socket.own_routes()?.into_iter().map(|route| ((route.device, route.to.addr()), route.source)).gather();
-    let addresses: OrdSet<(u32, IpAddr)> = socket.addresses()?.into_iter().gather();
-    let neighbours: OrdSet<(u32, IpAddr)> =
+    let addresses: BTreeSet<(u32, IpAddr)> = socket.addresses()?.into_iter().gather();
+    let neighbours: BTreeSet<(u32, IpAddr)> =
         socket.permanent_neighbours()?.into_iter().map(|(device, ip, _)| (device, ip)).gather();
     let loss = |pod: &AttachedPod| {
         let Some(&device) = links.get(&pod.link.name) else { return Some(Loss::Link) };

@@ -3,9 +3,9 @@
 //! VPNs (Tailscale's table 52, wg-quick) put rules before the main table that would take the packets of pods and Services, and fail
 //! their reverse path check. A rule before theirs keeps the cluster's ranges with our routes.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use ipnet::IpNet;
 
@@ -54,18 +54,18 @@ pub(crate) fn quarantine<'a>(pods: impl Iterator<Item = (&'a str, IpAddr)>) -> R
 
 /// Removes all our rules.
 pub(crate) fn remove() -> Result<(), NetlinkError> {
-    replace(|_| true, |_| OrdSet::new())
+    replace(|_| true, |_| BTreeSet::new())
 }
 
 /// New rules are added before old ones go, so that no packet falls between them.
 fn replace(
     is_managed: impl Fn(&Rule) -> bool,
-    wanted: impl FnOnce(&Rules) -> OrdSet<Rule>,
+    wanted: impl FnOnce(&Rules) -> BTreeSet<Rule>,
 ) -> Result<(), NetlinkError> {
     let mut socket = Socket::route()?;
     let found = socket.routing_rules()?;
     let wanted = wanted(&found);
-    let present: OrdSet<Rule> = found.own.into_iter().filter(is_managed).gather();
+    let present: BTreeSet<Rule> = found.own.into_iter().filter(is_managed).gather();
     let mut batch = Batch::new();
     wanted.difference(&present).for_each(|rule| batch.add_rule(rule));
     present.difference(&wanted).for_each(|rule| batch.delete_rule(rule));

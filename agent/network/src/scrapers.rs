@@ -1,9 +1,9 @@
 //! What the node's watches show about the clients of its metrics ports.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use coracle_apimachinery::client::watch::Event;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
 use coracle_apimachinery::json::{self, items};
 use coracle_apimachinery::metrics::KUBELET_PORT;
@@ -41,7 +41,7 @@ pub struct Scrapers {
     /// To [`WiderDefault::SoftEviction`], which the kubelet takes from the same watch.
     pub soft_eviction: Consent,
     /// The addresses of all nodes.
-    pub nodes: OrdSet<IpAddr>,
+    pub nodes: BTreeSet<IpAddr>,
     /// A Service of `kube-system` with the kubelet's port, as the Prometheus operator creates one.
     pub service: Option<String>,
 }

@@ -1,10 +1,9 @@
 //! Kernel settings that the network needs, and what they were before.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-
-use coracle_apimachinery::collections::OrdMap;
 
 use super::NetworkError;
 use super::ipam::write_by_rename;
@@ -18,7 +17,7 @@ pub struct Sysctls {
 }
 
 /// A changed setting: what it was and what it was set to.
-type Changed = OrdMap<String, (String, String)>;
+type Changed = BTreeMap<String, (String, String)>;
 
 /// Whether a setting of the calling thread's network namespace has this value.
 pub fn has(name: &str, value: &str) -> bool {

@@ -8,6 +8,7 @@
 //! lacks if an earlier release has started it or if it has flushed its ruleset. If that route is its way to the world, the service
 //! proxy also confines it to the cluster, which no flush in the pod can undo.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -16,7 +17,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
 use coracle_host::events::{EventType, Recorder};
@@ -58,7 +58,7 @@ struct Diversion {
 }
 
 /// The diversion of each sandbox that has one, by the path of its namespace.
-type Diverted = OrdMap<PathBuf, Diversion>;
+type Diverted = BTreeMap<PathBuf, Diversion>;
 
 /// The pods with tunnels, and when to scan for them.
 pub(crate) struct Tunnels {
@@ -66,7 +66,7 @@ pub(crate) struct Tunnels {
     recorder: Option<Recorder>,
     /// The gateways of the pods at the last scan. A new route through any other address causes a scan.
     /// The set is empty while a pod is confined, because a new default route through the gateway releases it.
-    gateways: Arc<Mutex<OrdSet<IpAddr>>>,
+    gateways: Arc<Mutex<BTreeSet<IpAddr>>>,
     /// What the service proxy was last sent.
     diverted: Diverted,
     /// Set from a notification until the next scan, so that further notifications do not wake the owner.
@@ -84,7 +84,7 @@ impl Tunnels {
     ) -> io::Result<Self> {
         let socket = Socket::route()?;
         socket.subscribe_to_peers()?;
-        let gateways = Arc::new(Mutex::new(OrdSet::new()));
+        let gateways = Arc::new(Mutex::new(BTreeSet::new()));
         let known = Arc::clone(&gateways);
         let relevant =
             move |header: &Header, payload: &[u8]| may_divert(header, payload, &cluster_cidrs, &known.lock());

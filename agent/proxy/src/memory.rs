@@ -1,8 +1,7 @@
 //! The memory for bodies that are buffered, compressed or paused. A namespace holds at most as much as stays free for the others.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-
-use coracle_apimachinery::collections::OrdMap;
 
 use crate::proxy::Shared;
 use crate::record::Record;
@@ -14,7 +13,7 @@ const PAUSED: usize = 512 << 10;
 #[derive(Default)]
 pub(crate) struct Usage {
     total: usize,
-    by_namespace: OrdMap<String, usize>,
+    by_namespace: BTreeMap<String, usize>,
 }
 
 /// What one body holds until it is dropped.

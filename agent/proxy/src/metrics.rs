@@ -1,10 +1,10 @@
 //! Prometheus metrics. Labels name objects of the table, never anything that a client sent.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::metrics::{SECONDS, Text};
 use coracle_apimachinery::ordering::Order;
@@ -57,8 +57,8 @@ type BackendKey = (Arc<Origin>, Option<Name>);
 
 #[derive(Default)]
 pub(crate) struct Metrics {
-    by_origin: Mutex<OrdMap<Arc<Origin>, Arc<Stats>>>,
-    by_backend: Mutex<OrdMap<BackendKey, Arc<Health>>>,
+    by_origin: Mutex<BTreeMap<Arc<Origin>, Arc<Stats>>>,
+    by_backend: Mutex<BTreeMap<BackendKey, Arc<Health>>>,
     /// Requests without a route.
     pub unrouted: Stats,
     events: [AtomicU64; EVENTS.len()],

@@ -1,11 +1,11 @@
 //! The interface of the data plane.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::evidence::responses::Responses;
 use coracle_routes::table::{Change, Name, Target};
 use coracle_tasks::fair::Lane;
@@ -116,17 +116,17 @@ impl Proxy {
     }
 
     /// Replaces the endpoints that are used only without others. Requests that wait for one move, where that is safe.
-    pub fn set_unreachable(&self, addresses: OrdSet<IpAddr>) {
+    pub fn set_unreachable(&self, addresses: BTreeSet<IpAddr>) {
         self.0.registry.lock().set_unreachable(addresses);
     }
 
     /// Breaks all connections to these endpoints.
-    pub fn disconnect(&self, addresses: &OrdSet<IpAddr>) {
+    pub fn disconnect(&self, addresses: &BTreeSet<IpAddr>) {
         self.0.connections.sever(addresses);
     }
 
     /// Replaces the addresses of the Services that lead to proxies. No stream is forwarded to them.
-    pub fn set_frontends(&self, addresses: OrdSet<SocketAddr>) {
+    pub fn set_frontends(&self, addresses: BTreeSet<SocketAddr>) {
         *self.0.resolver.nodes.frontends.write() = addresses;
     }
 

@@ -1,8 +1,7 @@
 //! What a cgroup has read from and written to block devices.
 
+use std::collections::BTreeMap;
 use std::fs;
-
-use coracle_apimachinery::collections::OrdMap;
 
 use super::cgroup::Hierarchy;
 
@@ -16,7 +15,7 @@ pub struct DeviceIo {
 }
 
 /// Totals by `major:minor`.
-pub type BlockIo = OrdMap<String, DeviceIo>;
+pub type BlockIo = BTreeMap<String, DeviceIo>;
 
 /// Reads the totals of a cgroup; empty where the kernel does not count.
 pub fn read(hierarchy: &Hierarchy, path: &str) -> BlockIo {

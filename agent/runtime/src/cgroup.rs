@@ -24,12 +24,12 @@ pub mod testing;
 mod usage;
 pub mod weight;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 
 pub(super) use delegation::LEAF;
@@ -39,7 +39,7 @@ use delegation::hand_down;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Hierarchy {
     /// Controller to mount point; controllers mounted together share one.
-    V1(OrdMap<String, PathBuf>),
+    V1(BTreeMap<String, PathBuf>),
     V2(PathBuf),
 }
 
@@ -67,7 +67,7 @@ impl Hierarchy {
     }
 
     fn parse(mountinfo: &str) -> Option<Self> {
-        let mut controllers = OrdMap::new();
+        let mut controllers = BTreeMap::new();
         let mut unified = None;
         for line in mountinfo.lines() {
             let Some((left, right)) = line.split_once(" - ") else { continue };
@@ -94,7 +94,7 @@ impl Hierarchy {
     pub(crate) fn folders(&self, path: &str) -> Vec<PathBuf> {
         match self {
             Hierarchy::V1(controllers) => {
-                let mounts: OrdSet<&PathBuf> = controllers.values().gather();
+                let mounts: BTreeSet<&PathBuf> = controllers.values().gather();
                 mounts.into_iter().map(|mount| mount.join(path)).collect()
             }
             Hierarchy::V2(root) => vec![root.join(path)],
@@ -121,7 +121,7 @@ impl Hierarchy {
         match self {
             Hierarchy::V1(controllers) => {
                 let cpuset = controllers.get("cpuset");
-                for mount in controllers.values().gather::<OrdSet<_>>() {
+                for mount in controllers.values().gather::<BTreeSet<_>>() {
                     // Usually all above it exist.
                     if Some(mount) != cpuset && make(&mount.join(path)).is_ok() {
                         continue;
@@ -166,8 +166,8 @@ impl Hierarchy {
     }
 
     /// Every process in the cgroup and below it.
-    pub fn pids(&self, path: &str) -> OrdSet<i32> {
-        let mut found = OrdSet::new();
+    pub fn pids(&self, path: &str) -> BTreeSet<i32> {
+        let mut found = BTreeSet::new();
         for folder in self.folders(path) {
             collect_pids(&folder, &mut found);
         }
@@ -264,7 +264,7 @@ fn inherit_cpuset(above: &Path, folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn collect_pids(folder: &Path, found: &mut OrdSet<i32>) {
+fn collect_pids(folder: &Path, found: &mut BTreeSet<i32>) {
     let text = fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default();
     found.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0));
     for inner in subfolders(folder) {
@@ -306,7 +306,7 @@ pub(crate) fn number(file: &Path) -> io::Result<u64> {
     fs::read_to_string(file)?.trim().parse().map_err(|_| io::ErrorKind::InvalidData.into())
 }
 
-fn fields(file: &Path) -> OrdMap<String, u64> {
+fn fields(file: &Path) -> BTreeMap<String, u64> {
     let text = fs::read_to_string(file).unwrap_or_default();
     text.lines()
         .filter_map(|line| line.split_once(' '))

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
-use coracle_apimachinery::collections::OrdMap;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -315,7 +314,7 @@ pub struct LinuxContainerResources {
     pub cpuset_cpus: String,
     pub cpuset_mems: String,
     /// Page size (`2MB`) to bytes.
-    pub hugepage_limits: OrdMap<String, u64>,
+    pub hugepage_limits: BTreeMap<String, u64>,
     pub pids_limit: Option<i64>,
     /// Raw cgroup v2 files (`memory.high`), ignored on v1.
     pub unified: BTreeMap<String, String>,

@@ -1,9 +1,9 @@
 //! How much containers store, measured now and then: a container may have a million files, and many want to know.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -25,7 +25,7 @@ pub(crate) struct DiskUsage {
 /// The last measurements, by container id.
 #[derive(Default)]
 pub(crate) struct DiskUsages {
-    known: Arc<Mutex<OrdMap<String, Measurement>>>,
+    known: Arc<Mutex<BTreeMap<String, Measurement>>>,
 }
 
 #[derive(Default)]

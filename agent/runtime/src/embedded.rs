@@ -6,13 +6,13 @@
 //!
 //! State is one table behind a lock that is never held over an `await`; files are the truth after a restart.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_images::ImageStore;
 use coracle_network::PodNetwork;
 use coracle_shim::protocol::Exit;
@@ -87,8 +87,8 @@ pub(crate) struct Inner {
 
 #[derive(Default)]
 pub(crate) struct State {
-    pub sandboxes: OrdMap<String, Sandbox>,
-    pub containers: OrdMap<String, Container>,
+    pub sandboxes: BTreeMap<String, Sandbox>,
+    pub containers: BTreeMap<String, Container>,
 }
 
 pub(crate) struct Sandbox {

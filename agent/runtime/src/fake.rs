@@ -4,12 +4,11 @@
 //! [`FakeRuntime::restart`] answers what a new agent finds on the same machine; the old one's calls never return then, as
 //! those of a process that was killed. [`FakeRuntime::crash_at`] lets it die in the middle of a chosen call.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
@@ -48,17 +47,17 @@ struct Machine {
 
 #[derive(Default)]
 struct State {
-    sandboxes: OrdMap<String, PodSandboxStatus>,
-    containers: OrdMap<String, ContainerStatus>,
+    sandboxes: BTreeMap<String, PodSandboxStatus>,
+    containers: BTreeMap<String, ContainerStatus>,
     /// How many objects there have been.
     made: usize,
     calls: Vec<String>,
     failures: BTreeMap<String, String>,
-    exit_codes: OrdMap<String, i32>,
-    stubborn: OrdSet<String>,
+    exit_codes: BTreeMap<String, i32>,
+    stubborn: BTreeSet<String>,
     /// The last configuration of each name.
-    sandbox_configs: OrdMap<String, PodSandboxConfig>,
-    container_configs: OrdMap<String, ContainerConfig>,
+    sandbox_configs: BTreeMap<String, PodSandboxConfig>,
+    container_configs: BTreeMap<String, ContainerConfig>,
 }
 
 struct Process {

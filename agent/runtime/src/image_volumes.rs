@@ -1,13 +1,13 @@
 //! The `VOLUME` folders of an image. One below a persistent volume of the pod lies in that volume. Each other one becomes a writable
 //! copy outside of the overlay, which ends with the container.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use coracle_host::tree;
 use coracle_images::unpack::{open_folder, resolve};
@@ -80,8 +80,8 @@ pub(crate) fn create(
 ///
 /// # Errors
 /// When there are too many.
-pub fn paths(declared: &[String]) -> RuntimeResult<OrdSet<String>> {
-    let paths: OrdSet<String> = declared.iter().map(|path| clean(path)).filter(|path| path != "/").gather();
+pub fn paths(declared: &[String]) -> RuntimeResult<BTreeSet<String>> {
+    let paths: BTreeSet<String> = declared.iter().map(|path| clean(path)).filter(|path| path != "/").gather();
     if paths.len() > MAX_VOLUMES {
         let message = format!("the image declares {} volumes; at most {MAX_VOLUMES} are supported", paths.len());
         return Err(RuntimeError::Create(message));

@@ -1,6 +1,7 @@
 //! What requests, limits and quality of service mean for cgroups (upstream's `pkg/kubelet/qos` and `cm/helpers_linux.go`).
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::qos::QosClass;
 use coracle_apimachinery::quantity::Quantity;
@@ -59,7 +60,7 @@ pub fn request(shares: u64) -> i64 {
 
 /// The CPU shares of the cgroups of the classes below `root`: those of the sum of their pods' requests. The cgroups compete
 /// with each other and with the Guaranteed pods, so without them a request would count only within its class.
-pub fn class_shares<'a>(root: &str, pods: impl Iterator<Item = &'a LinuxPodSandboxConfig>) -> OrdMap<String, u64> {
+pub fn class_shares<'a>(root: &str, pods: impl Iterator<Item = &'a LinuxPodSandboxConfig>) -> BTreeMap<String, u64> {
     let mut sums = ["burstable", "besteffort"].map(|class| (format!("{root}/kubepods/{class}"), 0_i64));
     for pod in pods {
         let Some((class, _)) = pod.cgroup_parent.rsplit_once('/') else { continue };
@@ -102,7 +103,7 @@ pub fn container_resources(
         memory_limit_in_bytes: Some(memory_limit.unwrap_or(-1)),
         memory_swap_limit_in_bytes: memory_limit,
         oom_score_adj: Some(oom_score_adj(pod, container, node_memory)),
-        hugepage_limits: huge_pages.gather::<OrdMap<_, _>>(),
+        hugepage_limits: huge_pages.gather::<BTreeMap<_, _>>(),
         unified: UNIFIED.iter().map(|(file, value)| ((*file).to_owned(), (*value).to_owned())).collect(),
         ..LinuxContainerResources::default()
     }
@@ -217,7 +218,7 @@ mod tests {
         };
         assert_eq!((of(0).cpu_quota, of(1).cpu_quota), (Some(200_000), Some(100_000)));
         assert_eq!((of(0).memory_limit_in_bytes, of(1).memory_limit_in_bytes), (Some(1 << 30), Some(1 << 30)));
-        assert_eq!(of(1).hugepage_limits, OrdMap::from([("2MB".to_owned(), 4 << 20)]));
+        assert_eq!(of(1).hugepage_limits, BTreeMap::from([("2MB".to_owned(), 4 << 20)]));
         assert_eq!(pod_resources(&pod, CPU_PERIOD).hugepage_limits, of(1).hugepage_limits);
         // Container b requests one CPU, and so does the pod.
         assert_eq!(
@@ -252,7 +253,7 @@ mod tests {
             ..Default::default()
         });
         let wanted = [("top/kubepods/besteffort".to_owned(), 2), ("top/kubepods/burstable".to_owned(), 307)];
-        assert_eq!(class_shares("top", pods.collect::<Vec<_>>().iter()), OrdMap::from(wanted));
+        assert_eq!(class_shares("top", pods.collect::<Vec<_>>().iter()), BTreeMap::from(wanted));
         assert_eq!(class_shares("top", std::iter::empty())["top/kubepods/burstable"], 2);
     }
 

@@ -4,12 +4,12 @@
 //! a machine share. It is free again when the folder is gone, so a range lives exactly as long as its sandbox, whatever
 //! happens to the agent.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_host::idmap::{self, UserNamespace};
 use coracle_shim::protocol::{HostIds, PodSpec, Request};
 use nix::fcntl::{Flock, FlockArg};
@@ -97,8 +97,8 @@ impl HostIdRanges {
     }
 
     /// Numbers of the ranges whose sandboxes exist. Removes the links of the others.
-    fn held(&self) -> io::Result<OrdSet<u32>> {
-        let mut held = OrdSet::new();
+    fn held(&self) -> io::Result<BTreeSet<u32>> {
+        let mut held = BTreeSet::new();
         for entry in fs::read_dir(&self.folder)? {
             let entry = entry?;
             match fs::metadata(entry.path()) {
@@ -116,14 +116,14 @@ fn range_of(id: u32) -> Option<u32> {
 }
 
 /// The first free range from `start` on, around the end.
-fn free(taken: &OrdSet<u32>, start: u32) -> Option<u32> {
+fn free(taken: &BTreeSet<u32>, start: u32) -> Option<u32> {
     (start..RANGES).chain(0..start).find(|number| !taken.contains(number))
 }
 
 /// Ranges with ids of the machine's own accounts: lines of passwd(5), group(5) (`name:password:id:…`), and subuid(5)
 /// (`name:first:count`).
-fn ranges_of_accounts(text: &str) -> OrdSet<u32> {
-    let mut found = OrdSet::new();
+fn ranges_of_accounts(text: &str) -> BTreeSet<u32> {
+    let mut found = BTreeSet::new();
     for line in text.lines() {
         let mut fields = line.split(':').skip(1);
         let (first, second) = (fields.next().and_then(number), fields.next().and_then(number));
@@ -268,7 +268,7 @@ mod tests {
         };
         let one = HostIdRanges::beside(&dir.path().join("instance-1"));
         let other = HostIdRanges::beside(&dir.path().join("instance-2"));
-        let mut given = OrdSet::new();
+        let mut given = BTreeSet::new();
         for number in 0..40 {
             let ranges = if number % 2 == 0 { &one } else { &other };
             let ids = ranges.take(&sandbox(&format!("pod-{number}"))).unwrap();
@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn the_next_free_range_is_found_around_the_end_and_none_beyond_the_bound() {
-        let mut taken: OrdSet<u32> = [RANGES - 1, 0].into();
+        let mut taken: BTreeSet<u32> = [RANGES - 1, 0].into();
         assert_eq!(free(&taken, RANGES - 1), Some(1));
         taken.extend(0..RANGES);
         assert_eq!(free(&taken, 7), None);

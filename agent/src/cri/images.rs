@@ -1,11 +1,11 @@
 //! The images of an external runtime: pulls with the credentials of pods, who may use what, and garbage collection.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::scan;
@@ -42,10 +42,10 @@ pub(crate) struct RemoteImages {
     registries: Arc<Registries>,
     thresholds: Thresholds,
     /// Who has pulled from each repository. Images of the others came without a pod, and are for all.
-    access: Mutex<OrdMap<String, Access>>,
+    access: Mutex<BTreeMap<String, Access>>,
     pushed: PushedNames,
     /// When each image was first seen, or last pulled or used.
-    last_used: Mutex<OrdMap<String, Instant>>,
+    last_used: Mutex<BTreeMap<String, Instant>>,
 }
 
 fn failed(error: impl std::error::Error + Send + Sync + 'static) -> ImageError {
@@ -69,7 +69,7 @@ fn is_id(reference: &str) -> bool {
 /// The `VOLUME`s in a verbose status. CRI does not define its content, but containerd and CRI-O agree on this part.
 fn declared_volumes(info: &wire::Map) -> Vec<String> {
     let text = info.get("info").and_then(|info| scan::find_str(info, &["imageSpec", "config", "Volumes"]));
-    let volumes = text.and_then(|text| serde_json::from_str::<OrdMap<String, serde::de::IgnoredAny>>(text).ok());
+    let volumes = text.and_then(|text| serde_json::from_str::<BTreeMap<String, serde::de::IgnoredAny>>(text).ok());
     volumes.unwrap_or_default().into_keys().collect()
 }
 
@@ -91,9 +91,9 @@ async fn remove_each<F: Future<Output = ImageResult<()>>>(
     images: Vec<(Instant, Image)>,
     wanted: u64,
     remove: impl Fn(String) -> F,
-) -> (u64, OrdSet<String>) {
+) -> (u64, BTreeSet<String>) {
     let mut freed = 0_u64;
-    let mut gone = OrdSet::new();
+    let mut gone = BTreeSet::new();
     for (_, image) in images {
         if freed >= wanted {
             break;
@@ -160,7 +160,7 @@ impl RemoteImages {
         let images = self.list().await?;
         let containers = self.runtime.endpoint.containers(wire::ContainerFilter::default()).await.map_err(failed)?;
         let names = containers.into_iter().flat_map(|one| [one.image_ref, one.image.unwrap_or_default().image]);
-        let mut used: OrdSet<String> = names.gather();
+        let mut used: BTreeSet<String> = names.gather();
         let sandbox_image = Reference::parse(&self.runtime.state.lock().traits.sandbox_image);
         used.extend(sandbox_image.into_iter().flat_map(|name| [name.tagged(), name.digested()]).flatten());
         let mut last_used = self.last_used.lock();
@@ -183,7 +183,7 @@ impl RemoteImages {
     async fn remove_until(&self, images: Vec<(Instant, Image)>, wanted: u64) -> ImageResult<u64> {
         let (freed, gone) = remove_each(images, wanted, |id| async move { self.remove(&id).await }).await;
         if !gone.is_empty() {
-            let left: OrdSet<String> = self.list().await?.iter().flat_map(repositories).gather();
+            let left: BTreeSet<String> = self.list().await?.iter().flat_map(repositories).gather();
             let is_needed = |name: &str| left.contains(name) || !gone.contains(name);
             self.change_access(|access| {
                 access.retain(|name, _| is_needed(Gateway::cluster_name(name).unwrap_or(name)))
@@ -192,7 +192,7 @@ impl RemoteImages {
         Ok(freed)
     }
 
-    fn change_access<T>(&self, change: impl FnOnce(&mut OrdMap<String, Access>) -> T) -> ImageResult<T> {
+    fn change_access<T>(&self, change: impl FnOnce(&mut BTreeMap<String, Access>) -> T) -> ImageResult<T> {
         let mut access = self.access.lock();
         let before = access.clone();
         let outcome = change(&mut access);
@@ -236,7 +236,7 @@ impl RemoteImages {
     async fn fetch(&self, namespace: &str, reference: &str, credentials: &[PullCredentials]) -> ImageResult<Image> {
         let name = Reference::parse(reference)?;
         // Restricted first, so that the image is not for all if the agent dies during the pull.
-        let restrict = |access: &mut OrdMap<String, Access>| {
+        let restrict = |access: &mut BTreeMap<String, Access>| {
             let is_new = !credentials.is_empty() && !access.contains_key(&name.name);
             is_new && access.insert(name.name.clone(), Access::default()).is_none()
         };
@@ -384,7 +384,7 @@ mod tests {
             std::future::ready(if id == "stuck" { Err(failed(io::Error::other("image is in use"))) } else { Ok(()) })
         };
         let outcome = remove_each(unused.into(), 10, remove).now_or_never();
-        assert_eq!(outcome, Some((10, OrdSet::from(["example.com/old".to_owned()]))));
+        assert_eq!(outcome, Some((10, BTreeSet::from(["example.com/old".to_owned()]))));
     }
 
     #[test]

@@ -36,11 +36,11 @@ mod stats;
 mod streams;
 mod traits;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_common::findings::Findings;
 use coracle_common::instance::Instance;
 use coracle_kubelet::LogOptions;
@@ -100,12 +100,12 @@ struct State {
     /// Why the last poll failed.
     failure: Option<String>,
     /// By pod uid.
-    pods: OrdMap<String, sandboxes::Pod>,
+    pods: BTreeMap<String, sandboxes::Pod>,
     /// Statuses by id, each valid as long as the runtime lists the same state.
-    sandboxes: OrdMap<String, sandboxes::Sandbox>,
-    containers: OrdMap<String, ContainerStatus>,
+    sandboxes: BTreeMap<String, sandboxes::Sandbox>,
+    containers: BTreeMap<String, ContainerStatus>,
     /// Sandboxes whose removal failed; the kubelet asks only once.
-    unwanted: OrdSet<String>,
+    unwanted: BTreeSet<String>,
 }
 
 impl Remote {

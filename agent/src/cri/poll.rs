@@ -1,10 +1,10 @@
 //! The task of an external runtime. It lists sandboxes and containers every second, as upstream's kubelet does: containerd 1.6
 //! has no events, and those of later runtimes can be lost.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::findings::{Code, Finding};
 use coracle_runtime::{ContainerEvent, ContainerEventKind, ContainerState, RuntimeResult, labels};
 
@@ -29,7 +29,7 @@ struct Entry {
 }
 
 /// By container id and sandbox id; the former is empty for a sandbox.
-type Listing = OrdMap<(String, String), Entry>;
+type Listing = BTreeMap<(String, String), Entry>;
 
 impl Remote {
     /// Never returns.

@@ -3,11 +3,10 @@
 //! The runtime knows such an image only by its digest and by the address of the gateway through which it came. The agent keeps
 //! the tags, which a node that is alone needs for new pods.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use coracle_images::Image;
 use coracle_images::registry::gateway::Gateway;
@@ -50,7 +49,7 @@ impl PushedNames {
         if tags.get(&tag) == Some(&digested) {
             return Ok(());
         }
-        let present: OrdSet<&String> = present.iter().flat_map(|image| &image.repo_digests).gather();
+        let present: BTreeSet<&String> = present.iter().flat_map(|image| &image.repo_digests).gather();
         tags.retain(|_, known| present.contains(known));
         tags.insert(tag, digested);
         coracle_common::files::write_durably(&self.file, &serde_json::to_vec(&*tags)?, 0o600)

@@ -3,11 +3,11 @@
 //! The configuration of a pod's current sandbox is in `RUN/cri/<uid>.json`. The file is written before anything is held and
 //! removed after everything is released, so the next agent finds all that a killed one left.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::instance::Instance;
 use coracle_runtime::{
@@ -43,9 +43,9 @@ fn folder(instance: &Instance) -> PathBuf {
 }
 
 /// The pods of an earlier agent.
-pub(super) fn load(instance: &Instance) -> io::Result<OrdMap<String, Pod>> {
+pub(super) fn load(instance: &Instance) -> io::Result<BTreeMap<String, Pod>> {
     fs::create_dir_all(folder(instance))?;
-    let mut pods = OrdMap::new();
+    let mut pods = BTreeMap::new();
     for entry in fs::read_dir(folder(instance))?.flatten() {
         match record::load::<PodSandboxConfig>(&entry.path()) {
             Ok(config) if entry.path().extension().is_some_and(|ending| ending == "json") => {

@@ -1,9 +1,9 @@
 //! Statistics. Cgroups are read directly where they show the container, since they count more than CRI reports. The runtime
 //! provides the rest: the writable layer, and containers in a virtual machine.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Gather;
 use coracle_runtime::{
     CgroupStats, ContainerFilter, ContainerState, ContainerStats, ContainerStatus, FilesystemUsage, PodSandboxFilter,
@@ -16,7 +16,7 @@ use super::messages::{self as wire, Map};
 
 impl Remote {
     /// What the runtime reports of the container with this id, or of all.
-    async fn reported(&self, id: &str) -> OrdMap<String, wire::ContainerStats> {
+    async fn reported(&self, id: &str) -> BTreeMap<String, wire::ContainerStats> {
         let filter = Some(wire::ContainerStatsFilter { id: id.to_owned(), label_selector: self.owned(Map::new()) });
         // containerd fails the whole call if one container ends meanwhile.
         let response = self.endpoint.query("ListContainerStats", &wire::ListContainerStatsRequest { filter }).await;

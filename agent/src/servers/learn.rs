@@ -1,10 +1,10 @@
 //! The endpoints of `default/kubernetes` are the servers: every live one writes itself there.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::{Event, Target, Watcher};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::join::protocol::{ALIASES_ANNOTATION, ServerAliases};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -17,7 +17,7 @@ pub async fn run(client: Client, list: ServerList, shutdown: CancellationToken) 
     let target = Target::all("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices")
         .with_labels("kubernetes.io/service-name=kubernetes");
     let mut watcher = Watcher::new(client, target);
-    let mut slices: OrdMap<String, EndpointSlice> = OrdMap::new();
+    let mut slices: BTreeMap<String, EndpointSlice> = BTreeMap::new();
     let mut synced = false;
     loop {
         let event = tokio::select! {

@@ -1,10 +1,10 @@
 //! Where the servers of the cluster are.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::files;
 use coracle_common::join::protocol::{ServerAlias, ServerAliases};
@@ -32,7 +32,7 @@ struct Known {
 impl Known {
     /// Takes over a list; the old one's addresses become former ones.
     fn learn(&self, servers: &[String]) -> Known {
-        let now: OrdSet<&String> = servers.iter().gather();
+        let now: BTreeSet<&String> = servers.iter().gather();
         let old = self.servers.iter().chain(&self.former).filter(|address| !now.contains(address));
         let mut former: Vec<String> = Vec::new();
         for address in old {

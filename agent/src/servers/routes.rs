@@ -1,9 +1,9 @@
 //! Whether each server was last reached at its own address or at another one.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use tokio::time::Instant;
 
 /// An own address that has worked is the only one tried for this long after it fails. Otherwise a silent external address
@@ -20,7 +20,7 @@ enum Route {
 
 /// The routes by the servers' own addresses.
 #[derive(Debug, Default)]
-pub(super) struct Routes(OrdMap<String, Route>);
+pub(super) struct Routes(BTreeMap<String, Route>);
 
 impl Routes {
     /// Whether a dial should also try the server's other addresses.

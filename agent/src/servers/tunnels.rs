@@ -1,10 +1,10 @@
 //! Keeps one tunnel to every known server.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::Backoff;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::link::{METERED_AGENT_PING, METERED_ALPN, serve};
 use coracle_kubelet::node::metering::Metering;
@@ -31,7 +31,7 @@ pub type Routes = watch::Sender<ServerRoutes>;
 pub async fn run(servers: Servers, service: LinkService, routes: Routes, shutdown: CancellationToken) {
     let tasks = TaskTracker::new();
     let mut changes = servers.list.changes();
-    let mut links: OrdMap<String, DropGuard> = OrdMap::new();
+    let mut links: BTreeMap<String, DropGuard> = BTreeMap::new();
     loop {
         let mut wanted = servers.list.current();
         let own = servers.own.as_ref().map(ToString::to_string);

@@ -1,6 +1,6 @@
 //! A node in a folder: image store, network that only hands out addresses, runtime.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_images::ImageStore;
 use coracle_network::{NetworkError, PodAddresses, PodNetwork, PodNetworkRequest};
 use coracle_runtime::*;
@@ -118,7 +117,7 @@ impl PodNetwork for FakeNetwork {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn retain<'a>(&'a self, _: &'a OrdSet<String>) -> BoxFuture<'a, Result<(), NetworkError>> {
+    fn retain<'a>(&'a self, _: &'a BTreeSet<String>) -> BoxFuture<'a, Result<(), NetworkError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 }

@@ -1,12 +1,12 @@
 //! Files that change all at once: each state is a folder of its own, `..data` links to the current one, and every
 //! visible name is a link through `..data`. The layout is upstream's, containers depend on it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::ordering::Gather;
 
@@ -27,7 +27,7 @@ pub struct File {
 }
 
 /// Files by path relative to the volume.
-pub type Payload = OrdMap<String, File>;
+pub type Payload = BTreeMap<String, File>;
 
 /// Makes `target` show exactly `payload`. `prepare` sees the new folder before it becomes visible (ownership).
 /// Does nothing when nothing changed; answers whether it did.
@@ -74,7 +74,7 @@ fn check(path: &str) -> Result<(), VolumeError> {
 }
 
 fn is_current(current: &Path, payload: &Payload) -> bool {
-    let mut existing = OrdSet::new();
+    let mut existing = BTreeSet::new();
     if collect(current, Path::new(""), &mut existing).is_err() {
         return false;
     }
@@ -84,7 +84,7 @@ fn is_current(current: &Path, payload: &Payload) -> bool {
         })
 }
 
-fn collect(root: &Path, below: &Path, into: &mut OrdSet<PathBuf>) -> std::io::Result<()> {
+fn collect(root: &Path, below: &Path, into: &mut BTreeSet<PathBuf>) -> std::io::Result<()> {
     for entry in fs::read_dir(root.join(below))? {
         let entry = entry?;
         let path = below.join(entry.file_name());
@@ -145,7 +145,7 @@ fn show(target: &Path, fresh: &Path) -> Result<(), VolumeError> {
 }
 
 fn link_names(target: &Path, payload: &Payload) -> Result<(), VolumeError> {
-    let wanted: OrdMap<&str, Option<u32>> =
+    let wanted: BTreeMap<&str, Option<u32>> =
         payload.iter().filter_map(|(path, file)| Some((path.split('/').next()?, file.owner))).gather();
     for (name, owner) in &wanted {
         let link = target.join(name);

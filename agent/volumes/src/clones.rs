@@ -3,12 +3,12 @@
 //! A copy grows in a hidden folder and gets the volume's name by one rename, so no pod sees a part of it. The provisioner repeats
 //! its request until the copy is made, and then commits it. A copy that it has stopped requesting is removed.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::query::Query;
 use coracle_runtime::project_quota;
 use coracle_tasks::Task;
@@ -38,7 +38,7 @@ const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(20), Duration::fr
 /// The copies of this node, by the path of their volume.
 #[derive(Clone, Default)]
 pub(crate) struct Clones {
-    jobs: Arc<Mutex<OrdMap<PathBuf, Arc<Job>>>>,
+    jobs: Arc<Mutex<BTreeMap<PathBuf, Arc<Job>>>>,
     queue: Arc<Mutex<Queue>>,
 }
 

@@ -2,13 +2,13 @@
 //!
 //! Passes ahead copy while the pods run. The last pass, with the pods frozen, reads only what has changed since. All of it blocks.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use coracle_host::tree::{self, Copier, CopyError, Progress, RestingPart};
 use coracle_runtime::Runtime;
@@ -276,7 +276,7 @@ impl Order<'_> {
 
     fn uids(&self) -> Vec<String> {
         let all = self.pairs.iter().flat_map(|(source, _)| local_path::users(&self.node.pods_dir, source));
-        all.gather::<OrdSet<_>>().into_iter().collect()
+        all.gather::<BTreeSet<_>>().into_iter().collect()
     }
 }
 

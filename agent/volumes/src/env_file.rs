@@ -3,11 +3,10 @@
 //! A file has lines `NAME='value'`. A value is literal and may span lines; `#` starts a comment, also after a value.
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::path::Path;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::pod::expansion;
 use k8s_openapi::api::core::v1::{Container, FileKeySelector};
 
@@ -34,7 +33,7 @@ pub fn selectors(container: &Container) -> Vec<FileKeySelector> {
 /// # Errors
 /// The container's waiting message: a file is unreadable or malformed, or all are too large. Only an optional reference may
 /// name a file that does not exist.
-pub fn read(selectors: &[FileKeySelector], volumes: &OrdMap<String, Mounted>) -> Result<Values, String> {
+pub fn read(selectors: &[FileKeySelector], volumes: &BTreeMap<String, Mounted>) -> Result<Values, String> {
     let (mut files, mut values) = (HashMap::new(), Values::new());
     let keys = selectors.iter().map(|selector| selector.key.as_str()).collect();
     // Files and the variables made of them count alike, which bounds what any number of references can cost.
@@ -135,8 +134,8 @@ mod tests {
         let keys = HashSet::from(["A", "B", "C", "E"]);
         let (found, fault) =
             parse("# note\n\n  A='$x \\n' # why\nB='one\n# two'\nC= 'x'\nA='again'\nD=plain\nE='late'\n", &keys);
-        let found: OrdMap<_, _> = found.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        assert_eq!(found, OrdMap::from([("A", "$x \\n"), ("B", "one\n# two"), ("C", "")]));
+        let found: BTreeMap<_, _> = found.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        assert_eq!(found, BTreeMap::from([("A", "$x \\n"), ("B", "one\n# two"), ("C", "")]));
         assert!(fault.unwrap().ends_with("line 8: value must be enclosed in single quotes"));
         for line in ["A", "='x'", "A ='x'", "A='x' y", "A='x", "A="] {
             assert!(parse(line, &keys).1.is_some(), "{line}");
@@ -154,7 +153,7 @@ mod tests {
         std::os::unix::fs::symlink("../secret", volume.join("link")).unwrap();
         nix::unistd::mkfifo(&volume.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
         fs::File::create(volume.join("huge")).unwrap().set_len(1 << 36).unwrap();
-        let volumes = OrdMap::from([("v".to_owned(), Mounted { path: volume, ..Mounted::default() })]);
+        let volumes = BTreeMap::from([("v".to_owned(), Mounted { path: volume, ..Mounted::default() })]);
         let read = |path: &str, optional: bool, times: usize| {
             let (volume_name, path, key) = ("v".to_owned(), path.to_owned(), "A".to_owned());
             let selector = FileKeySelector { volume_name, path, key, optional: Some(optional) };

@@ -2,13 +2,13 @@
 //! removed when the provisioner among the control loops requests it over the node's link, because a folder of a claim must
 //! outlive pods, and be removed on the node that has it.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::ErrorKind;
 use std::num::NonZeroU64;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::volume::LIVE_PREFIX;
 use coracle_common::query::Query;
@@ -167,7 +167,7 @@ pub(crate) fn share(path: &Path) -> Result<(), VolumeError> {
 pub(crate) fn users(pods: &Path, path: &Path) -> Vec<String> {
     let found = record::load_all(pods)
         .filter(|(_, name, record)| !name.starts_with(LIVE_PREFIX) && record.volume().mounted().path == path);
-    found.map(|(uid, ..)| uid).gather::<OrdSet<_>>().into_iter().collect()
+    found.map(|(uid, ..)| uid).gather::<BTreeSet<_>>().into_iter().collect()
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Metrics of volumes, under upstream's names.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::metrics::{Histogram, SECONDS, Text};
 use parking_lot::Mutex;
 
@@ -13,7 +14,7 @@ pub static STORAGE: Histogram = Histogram::new(
 );
 
 /// `podCertificate` sources by signer and state. Pods choose the signers, so a series ends with its last source.
-static CERTIFICATES: Mutex<OrdMap<(String, String), usize>> = Mutex::new(OrdMap::new());
+static CERTIFICATES: Mutex<BTreeMap<(String, String), usize>> = Mutex::new(BTreeMap::new());
 
 /// Counts one source until it is dropped.
 pub(crate) struct CertificateCount((String, String));

@@ -1,9 +1,9 @@
 //! The files of configMap, secret, downwardAPI and projected volumes, computed from the objects.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_common::pod::containers;
 use coracle_common::pod::limits::Budget;
 use coracle_host::field_ref::{self, NodeFacts};
@@ -55,13 +55,13 @@ pub struct TokenSpec {
 #[derive(Debug, Default)]
 pub struct Objects {
     /// By name.
-    pub config_maps: OrdMap<String, Option<ConfigMap>>,
+    pub config_maps: BTreeMap<String, Option<ConfigMap>>,
     /// By name.
-    pub secrets: OrdMap<String, Option<Secret>>,
+    pub secrets: BTreeMap<String, Option<Secret>>,
     /// Issued tokens.
-    pub tokens: OrdMap<TokenSpec, String>,
+    pub tokens: BTreeMap<TokenSpec, String>,
     /// Issued certificates.
-    pub certificates: OrdMap<SourceId, Arc<Credential>>,
+    pub certificates: BTreeMap<SourceId, Arc<Credential>>,
     /// ClusterTrustBundles.
     pub trust_bundles: TrustBundles,
 }
@@ -70,11 +70,11 @@ pub struct Objects {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct References {
     /// Names.
-    pub config_maps: OrdSet<String>,
+    pub config_maps: BTreeSet<String>,
     /// Names.
-    pub secrets: OrdSet<String>,
+    pub secrets: BTreeSet<String>,
     /// Tokens to request.
-    pub tokens: OrdSet<TokenSpec>,
+    pub tokens: BTreeSet<TokenSpec>,
 }
 
 /// What `volume` needs from the API; empty for volumes without such files.

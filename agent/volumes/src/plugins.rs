@@ -1,6 +1,7 @@
 //! Registration of kubelet plug-ins (`pluginregistration.Registration` of `k8s.io/kubelet`): a CSI or DRA driver is registered for
 //! as long as its socket is in `plugins_registry`. One task watches the folder, and one follows each socket.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -8,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::names;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::files;
@@ -105,7 +105,7 @@ pub fn run(
 async fn watch_folder(context: &Arc<Context>) -> io::Result<()> {
     let folder = context.volumes.csi.root.join(root::REGISTRY);
     let changes = files::watch(&folder, AddWatchFlags::IN_CREATE | AddWatchFlags::IN_DELETE | AddWatchFlags::IN_MOVE)?;
-    let (mut known, mut tasks) = (OrdMap::new(), JoinSet::new());
+    let (mut known, mut tasks) = (BTreeMap::new(), JoinSet::new());
     loop {
         let present = sockets(&folder);
         known.retain(|socket, _| present.contains(socket));
@@ -128,7 +128,7 @@ fn sockets(folder: &Path) -> Vec<Socket> {
         let meta = entry.metadata().ok().filter(|meta| meta.file_type().is_socket())?;
         Some(Socket { created: (meta.mtime(), meta.mtime_nsec()), path: entry.path() })
     });
-    found.gather::<OrdSet<_>>().iter().rev().take(MAX_SOCKETS).cloned().collect()
+    found.gather::<BTreeSet<_>>().iter().rev().take(MAX_SOCKETS).cloned().collect()
 }
 
 async fn follow(context: Arc<Context>, socket: Socket, removed: CancellationToken) {

@@ -1,12 +1,11 @@
 //! All volumes of one pod.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use coracle_apimachinery::client::ApiError;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::quantity;
 use coracle_apimachinery::resource::PodResources;
 use coracle_apimachinery::volume::{LIVE_PREFIX, OPERATIONS_NAMESPACE, claim_name};
@@ -49,7 +48,7 @@ pub struct Watched {
 /// The volumes of one pod. Its worker is the only one that changes them.
 #[derive(Default)]
 pub struct PodVolumes {
-    mounted: OrdMap<String, Mounted>,
+    mounted: BTreeMap<String, Mounted>,
     tokens: Tokens,
     certificates: Certificates,
     /// When a pass failed that must be retried.
@@ -57,9 +56,9 @@ pub struct PodVolumes {
     /// Ids of the images of image volumes, by volume name.
     images: BTreeMap<String, String>,
     /// The supplemental groups of claims that are being mounted, by volume name.
-    groups: OrdMap<String, u32>,
+    groups: BTreeMap<String, u32>,
     /// What the computed files of each volume have taken of [`payload::budget`].
-    sizes: OrdMap<String, usize>,
+    sizes: BTreeMap<String, usize>,
     /// The part of `sizes` that is in memory.
     in_memory: usize,
     holding: Holding,
@@ -81,7 +80,7 @@ impl Default for Fetched {
 
 impl PodVolumes {
     /// What is ready, by volume name.
-    pub fn mounted(&self) -> &OrdMap<String, Mounted> {
+    pub fn mounted(&self) -> &BTreeMap<String, Mounted> {
         &self.mounted
     }
 
@@ -337,7 +336,7 @@ async fn make(host: &VolumeHost, pod: &Pod, name: &str, mut record: Record) -> R
 
 /// The volumes that a container refers to. As upstream the others are not made, so that one with a missing Secret holds nothing up.
 pub(crate) fn used(pod: &Pod) -> impl Iterator<Item = &Volume> {
-    let mut names = OrdSet::new();
+    let mut names = BTreeSet::new();
     for found in containers::containers(pod) {
         let container = &found.container;
         names.extend(container.volume_mounts.iter().flatten().map(|mount| mount.name.clone()));
@@ -373,9 +372,9 @@ fn optional<T>(result: Result<T, ApiError>) -> Result<Option<T>, VolumeError> {
 }
 
 /// The objects whose changes must show in the volumes of `pod`.
-pub fn watched(pod: &Pod) -> OrdSet<Watched> {
+pub fn watched(pod: &Pod) -> BTreeSet<Watched> {
     let namespace = containers::namespace(pod);
-    let mut all = OrdSet::new();
+    let mut all = BTreeSet::new();
     for volume in used(pod) {
         let references = payload::references(volume);
         let watched = |resource| move |name| Watched { resource, namespace: namespace.to_owned(), name };

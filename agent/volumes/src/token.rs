@@ -1,10 +1,10 @@
 //! Service account tokens: requested for the pod, renewed long before they expire, kept for times without a server.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::clock;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::pod::containers;
 use coracle_host::key_generation::KeyGeneration;
 use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestStatus};
@@ -40,7 +40,7 @@ struct Issued {
 /// The tokens of one pod.
 #[derive(Debug, Default)]
 pub struct Tokens {
-    issued: OrdMap<TokenSpec, Issued>,
+    issued: BTreeMap<TokenSpec, Issued>,
     /// The [`clock::step_count`] under which their renewals were planned.
     clock_steps: u64,
 }

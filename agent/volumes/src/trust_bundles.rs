@@ -1,11 +1,10 @@
 //! The trust anchors of `clusterTrustBundle` sources.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::query_escape;
 use coracle_apimachinery::client::resource::CLUSTER_TRUST_BUNDLES;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::selector::Selector;
 use coracle_common::pem;
 use coracle_common::pod::limits::Budget;
@@ -53,14 +52,14 @@ struct Bundle {
 /// The bundles that one pass over a pod's volumes has read.
 #[derive(Debug)]
 pub struct TrustBundles {
-    found: OrdMap<Query, Vec<Bundle>>,
+    found: BTreeMap<Query, Vec<Bundle>>,
     budget: Budget,
 }
 
 impl Default for TrustBundles {
     fn default() -> Self {
         let budget = Budget::new("the ClusterTrustBundles that the pod refers to", POD_BYTES);
-        Self { found: OrdMap::new(), budget }
+        Self { found: BTreeMap::new(), budget }
     }
 }
 
@@ -116,7 +115,7 @@ impl TrustBundles {
             Query::Name(_) => Some(Selector::default()),
             Query::Signer(_) => Selector::of_label_selector(source.label_selector.as_ref()),
         };
-        let mut anchors: OrdSet<&Vec<u8>> = OrdSet::new();
+        let mut anchors: BTreeSet<&Vec<u8>> = BTreeSet::new();
         for bundle in self.found.get(&query).into_iter().flatten() {
             if selector.as_ref().is_some_and(|selector| selector.matches(&bundle.labels)) {
                 anchors.extend(&bundle.anchors);

@@ -10,9 +10,9 @@
 //! - A file in the pod's directory makes every later agent process check for that mark, whatever its settings.
 //! - The leader trusts only the list in the Lease, not the annotations of pods.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::collections::OrdSet;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
@@ -98,7 +98,7 @@ pub enum Sighting {
 #[serde(rename_all = "camelCase")]
 pub struct FencedPods {
     /// Their uids.
-    pub pods: OrdSet<String>,
+    pub pods: BTreeSet<String>,
     /// The timeout of its watchdog.
     pub watchdog_seconds: u16,
     /// As `spec.renewTime`. A binary without fences renews the lease and leaves the annotation, which thereby becomes void.

@@ -2,9 +2,9 @@
 //!
 //! The leader records them on the proxy's Service. The age of a Service proves nothing, because its ports can be edited.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::collections::OrdMap;
 use serde::{Deserialize, Serialize};
 
 /// The namespace of [`SERVICE`].
@@ -20,7 +20,7 @@ pub const HOLDERS_ANNOTATION: &str = "coracle.io/port-holders";
 
 /// The earlier holders of each TCP port. The proxy yields a port without an entry to every Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PortHolders(pub OrdMap<u16, Vec<Holder>>);
+pub struct PortHolders(pub BTreeMap<u16, Vec<Holder>>);
 
 /// A Service that had a port first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

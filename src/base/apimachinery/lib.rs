@@ -46,7 +46,6 @@
 //! | [`statusz`] | the page `/statusz` | `apiserver/pkg/server/statusz` |
 //! | [`release`] | which release this binary is, and the cluster versions that it supports | |
 //! | [`ordering`], `instances` | sorts and decoders that are compiled once for all crates | |
-//! | [`collections`] | an ordered map and set with little machine code | |
 //! | [`intern`] | one allocation for equal values | `unique` |
 //! | [`error_chain`] | an error with its causes as one line | |
 //! | [`body`] | the one type of request and answer bodies | |
@@ -56,7 +55,6 @@ pub mod address;
 pub mod body;
 pub mod client;
 pub mod clock;
-pub mod collections;
 pub mod conditions;
 pub mod defaults;
 pub mod device_claim;

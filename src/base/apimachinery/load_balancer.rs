@@ -1,10 +1,10 @@
 //! Addresses that Services of type LoadBalancer get from the cluster's own pool, and what a node says of those that it announces.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-use crate::collections::OrdSet;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +29,7 @@ pub const ANNOUNCEMENTS_PATH: &str = "/coracle/load-balancer";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcements {
     /// Addresses that it answers for.
-    pub addresses: OrdSet<IpAddr>,
+    pub addresses: BTreeSet<IpAddr>,
     /// The networks of its links, in CIDR notation.
     pub networks: Vec<String>,
 }

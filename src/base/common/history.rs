@@ -10,9 +10,9 @@
 //!
 //! Each takes `periods=NUMBER` and several `object=KIND[/NAME]`, and returns a [`History`].
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use serde::{Deserialize, Serialize};
 
 /// The path on a node's service, and the prefix on the API.
@@ -87,14 +87,14 @@ impl Figures {
 }
 
 /// The periods in which an object was measured.
-pub type Series = OrdMap<u16, Figures>;
+pub type Series = BTreeMap<u16, Figures>;
 
 /// Series by namespace and by `KIND/NAME`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct History {
     /// A node uses the [`namespace_key`], and a server the name. The series of nodes are under the empty one.
-    pub series: OrdMap<String, OrdMap<String, Series>>,
+    pub series: BTreeMap<String, BTreeMap<String, Series>>,
     /// Whether points were left out to stay within [`POINTS_MAX`].
     pub is_truncated: bool,
     /// How many nodes did not respond to the server.

@@ -1,9 +1,8 @@
 //! A snapshot with indexes, and a budget for the comparisons that remain.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::selector::{Labels, Selector};
 use coracle_common::evidence::{Collected, Evidence};
 use coracle_common::findings::Reference;
@@ -69,10 +68,10 @@ pub(crate) struct Cluster<'a> {
     /// The routes that lead to each Service.
     pub routes: HashMap<Ref<'a>, Vec<(&'a Route, Backend<'a>)>>,
     /// The Service, pod and port of each probe without a result.
-    pub untried: RefCell<OrdSet<(Ref<'a>, Ref<'a>, u16)>>,
+    pub untried: RefCell<BTreeSet<(Ref<'a>, Ref<'a>, u16)>>,
     pub volumes: HashMap<&'a str, &'a PersistentVolume>,
     /// One log for each owner with a fault.
-    pub wanted_logs: RefCell<OrdMap<Reference, Log>>,
+    pub wanted_logs: RefCell<BTreeMap<Reference, Log>>,
     /// The logs of other containers and of backends, each with the owner whose failure it may explain.
     pub further_logs: RefCell<Vec<(Reference, Log)>>,
     /// The namespaces in which not all pods without a workload were examined.
@@ -83,7 +82,7 @@ pub(crate) struct Cluster<'a> {
     images: OnceCell<ImageIndex<'a>>,
     pods_by_name: OnceCell<HashMap<(&'a str, &'a str), &'a Pod>>,
     /// By subject and namespace, which is empty for all.
-    unchecked: RefCell<OrdMap<(&'static str, String), String>>,
+    unchecked: RefCell<BTreeMap<(&'static str, String), String>>,
 }
 
 impl<'a> Cluster<'a> {

@@ -1,9 +1,8 @@
 //! What the rules have found, grouped by cause.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt::Display;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Order;
 use coracle_common::findings::{Code, Finding, Severity};
 
@@ -30,7 +29,7 @@ pub(crate) struct Fault<'a> {
     pub related: Option<Ref<'a>>,
     pub finding: Finding,
     /// The other objects that fail because of it.
-    pub affected: OrdSet<Ref<'a>>,
+    pub affected: BTreeSet<Ref<'a>>,
     /// The fault that causes this one, and stands for it.
     cause: Option<FaultId>,
     /// Its code is that of a symptom, but it names the cause, so no evidence explains it.
@@ -66,7 +65,7 @@ impl<'a> Fault<'a> {
             object,
             related: None,
             finding,
-            affected: OrdSet::new(),
+            affected: BTreeSet::new(),
             cause: None,
             is_conclusive: false,
             quotes_symptom: false,

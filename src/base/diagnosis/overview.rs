@@ -1,8 +1,7 @@
 //! Counts of what runs on each node and in each namespace.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
-use coracle_apimachinery::collections::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::kind::Kind;
@@ -68,7 +67,7 @@ impl Snapshot {
         if !is_known(Kind::Pod) || !is_known(Kind::Deployment) {
             return None;
         }
-        let mut namespaces: OrdMap<&str, NamespaceSummary> = OrdMap::new();
+        let mut namespaces: BTreeMap<&str, NamespaceSummary> = BTreeMap::new();
         let mut pods_by_node: HashMap<&str, usize> = HashMap::new();
         for workload in self.workloads.iter().filter(|workload| is_counted(workload)) {
             let is_ready = workload.status.ready_replicas >= workload.wanted();
@@ -78,7 +77,7 @@ impl Snapshot {
             namespaces.entry(&pod.metadata.namespace).or_default().pods.count(!pod.is_starting());
             *pods_by_node.entry(&pod.node_name).or_default() += 1;
         }
-        let mut nodes: OrdMap<&str, &Node> = OrdMap::new();
+        let mut nodes: BTreeMap<&str, &Node> = BTreeMap::new();
         match self.namespace.as_deref() {
             Some(only) => namespaces.retain(|name, _| *name == only),
             None => nodes.extend(self.nodes.iter().map(|node| (&*node.metadata.name, node))),

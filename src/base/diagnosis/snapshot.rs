@@ -1,8 +1,7 @@
 //! The input of the rules: objects, what is known to be complete, and the results of probes.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::json::from_slice;
 use coracle_apimachinery::scan;
 use coracle_common::evidence::{Collected, Evidence};
@@ -69,9 +68,9 @@ pub struct Log {
 /// The objects of one namespace that are missing from a snapshot.
 #[derive(Default)]
 pub(crate) struct Omitted {
-    pub kinds: OrdSet<Kind>,
+    pub kinds: BTreeSet<Kind>,
     /// The first reason for each subject of the report.
-    pub reasons: OrdMap<&'static str, String>,
+    pub reasons: BTreeMap<&'static str, String>,
 }
 
 /// The state of a cluster, or of one namespace.
@@ -114,10 +113,10 @@ pub struct Snapshot {
     pub(crate) quotes_output: bool,
     pub(crate) reads_ready_logs: bool,
     /// The namespace in which a kind was listed; none for all.
-    pub(crate) listed: OrdMap<Kind, Option<String>>,
-    pub(crate) unreadable: OrdMap<Kind, String>,
+    pub(crate) listed: BTreeMap<Kind, Option<String>>,
+    pub(crate) unreadable: BTreeMap<Kind, String>,
     /// By namespace.
-    pub(crate) omitted: OrdMap<String, Omitted>,
+    pub(crate) omitted: BTreeMap<String, Omitted>,
     pub(crate) allowance: Allowance,
 }
 

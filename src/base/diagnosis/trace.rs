@@ -1,8 +1,7 @@
 //! The chain from routes through Services, workloads, pods and claims to nodes, and its first broken link.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Order;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
 use serde::Serialize;
@@ -74,7 +73,7 @@ pub enum TraceError {
 /// The objects of a chain.
 struct Chain<'c, 'a> {
     cluster: &'c Cluster<'a>,
-    objects: OrdSet<Ref<'a>>,
+    objects: BTreeSet<Ref<'a>>,
     /// By themselves and by their owners.
     pods: HashMap<Ref<'a>, Vec<&'a Pod>>,
 }
@@ -192,7 +191,7 @@ impl<'c, 'a> Chain<'c, 'a> {
                 pods.entry(key).or_default().push(pod);
             }
         }
-        Chain { cluster, objects: OrdSet::new(), pods }
+        Chain { cluster, objects: BTreeSet::new(), pods }
     }
 
     fn begin_at(&mut self, kind: Kind, start: Ref<'a>) -> Result<(), TraceError> {
@@ -331,7 +330,7 @@ impl<'c, 'a> Chain<'c, 'a> {
             );
         }
         if let Some(route) = all.routes.iter().find(|route| route.id() == object) {
-            let hosts: OrdSet<&str> = route.branches().into_iter().flat_map(|branch| branch.hosts).collect();
+            let hosts: BTreeSet<&str> = route.branches().into_iter().flat_map(|branch| branch.hosts).collect();
             return Some(hosts.into_iter().take(4).collect::<Vec<_>>().join(", "));
         }
         let mut others = (all.gateways.iter().map(|one| one.id()))

@@ -1,6 +1,7 @@
 //! The requests that a verdict rests on.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use coracle_common::findings::Reference;
 use serde::{Deserialize, Serialize};
 
@@ -47,7 +48,7 @@ impl Totals {
 /// The Services that have had requests. None without evidence.
 pub(crate) fn of<'a>(cluster: &Cluster<'a>, is_within: &dyn Fn(Ref<'a>) -> bool) -> Option<Vec<Traffic>> {
     cluster.evidence("")?;
-    let mut all: OrdMap<Ref, Totals> = OrdMap::new();
+    let mut all: BTreeMap<Ref, Totals> = BTreeMap::new();
     for entry in cluster.all_evidence().flat_map(|evidence| &evidence.responses) {
         let service = Kind::Service.named(&entry.namespace, &entry.service);
         if cluster.services.contains_key(&service) && is_within(service) {

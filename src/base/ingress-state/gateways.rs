@@ -1,11 +1,10 @@
 //! The Services and EndpointSlices that lead from the own address of a Gateway to the nodes' proxies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, SERVICES};
 use coracle_apimachinery::client::{ApiResult, Client, PatchKind, Resource, Target};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::load_balancer::AddressPool;
 use coracle_apimachinery::ordering::Gather;
@@ -54,7 +53,7 @@ impl Publisher {
 fn slices(service: &Value, nodes: &[Node]) -> Vec<Value> {
     let name = text(&service["metadata"], "name");
     let targets = items(&service["spec"]["ports"]).filter_map(|port| u16::try_from(port["targetPort"].as_u64()?).ok());
-    let ports: OrdSet<u16> = targets.gather();
+    let ports: BTreeSet<u16> = targets.gather();
     let of_family = |family: &str| {
         let mut slice = slice(&format!("{name}-{}", family.to_lowercase()), family, &ports, nodes)?;
         slice["metadata"]["labels"]["kubernetes.io/service-name"] = name.into();

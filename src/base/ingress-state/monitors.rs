@@ -1,9 +1,10 @@
 //! Follows and writes the objects of the Prometheus operator that [`coracle_routes::cluster::monitors`] derives.
 
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::segment_escape;
 use coracle_apimachinery::client::{ApiResult, Client, PatchKind, Target};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::json::{self, text};
 use coracle_apimachinery::quarantine::digest;
 use coracle_common::ingress::SERVICE;
@@ -21,7 +22,7 @@ const RESYNC_INTERVAL: i64 = 60;
 
 /// By the resource and the name of their monitors.
 #[derive(Default)]
-pub(crate) struct Substitutes(pub OrdMap<(&'static str, Name), Value>);
+pub(crate) struct Substitutes(pub BTreeMap<(&'static str, Name), Value>);
 
 impl Substitutes {
     /// Returns whether any has changed.
@@ -84,7 +85,7 @@ pub async fn sync(client: &Client, mut wanted: Vec<Value>) -> ApiResult<()> {
             format!("/apis/{API_VERSION}/namespaces/{namespace}/{resource}/{name}")
         };
         let target = Target::all(format!("/apis/{API_VERSION}/{resource}")).with_labels(LABEL);
-        let mut stored = OrdMap::new();
+        let mut stored = BTreeMap::new();
         let scan = client.scan(target).metadata_only().each(|object: Value| {
             if text(&object["metadata"], "name").starts_with(PREFIX) {
                 stored.insert(path(&object), text(&object["metadata"]["labels"], LABEL).to_owned());

@@ -1,9 +1,9 @@
 //! Bounds the bytes on their way from the watches to their reader.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use coracle_apimachinery::client::watch::Event;
-use coracle_apimachinery::collections::OrdMap;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
 
 use crate::watch::Subject;
@@ -49,7 +49,7 @@ pub(crate) struct Queue {
     pub receiver: mpsc::Receiver<Message>,
     sender: mpsc::Sender<Message>,
     room: Arc<Semaphore>,
-    turns: OrdMap<String, Weak<Semaphore>>,
+    turns: BTreeMap<String, Weak<Semaphore>>,
     common_turns: Arc<Semaphore>,
 }
 
@@ -60,7 +60,7 @@ impl Queue {
             receiver,
             sender,
             room: Arc::new(Semaphore::new(QUEUE_BYTES as usize)),
-            turns: OrdMap::new(),
+            turns: BTreeMap::new(),
             common_turns: Arc::new(Semaphore::new(COMMON_TURNS)),
         }
     }

@@ -1,8 +1,8 @@
 //! Which ports each node serves or refuses. A node writes this to an annotation of its Node while there are routes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::conditions::find_json;
 use coracle_apimachinery::failover::is_presumed_serving;
 use coracle_apimachinery::json::{items, text};
@@ -21,7 +21,7 @@ const CERTIFICATE_MAX: usize = 1024;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeReport {
     /// `None` for a port that is served, otherwise why it is not.
-    pub ports: OrdMap<u16, Option<String>>,
+    pub ports: BTreeMap<u16, Option<String>>,
     /// By which other proxies know this one, as DER in base64.
     pub certificate: Option<String>,
     /// Whether it takes over the clients of other proxies. One of the previous release does not, nor one without any port.
@@ -90,7 +90,7 @@ impl Node {
 }
 
 /// Whether any node serves each wanted port, and otherwise why not. A port is absent until a node has decided on it.
-pub fn ports(nodes: &[Node], wanted: &OrdSet<u16>) -> OrdMap<u16, Result<(), String>> {
+pub fn ports(nodes: &[Node], wanted: &BTreeSet<u16>) -> BTreeMap<u16, Result<(), String>> {
     let published = crate::service::published(wanted);
     let outcome = |port: u16| {
         if !published.contains(&port) {
@@ -106,9 +106,9 @@ pub fn ports(nodes: &[Node], wanted: &OrdSet<u16>) -> OrdMap<u16, Result<(), Str
 }
 
 /// The addresses of the nodes that serve all of these ports, sorted.
-pub fn addresses(nodes: &[Node], ports: &OrdSet<u16>) -> Vec<IpAddr> {
+pub fn addresses(nodes: &[Node], ports: &BTreeSet<u16>) -> Vec<IpAddr> {
     let serving = nodes.iter().filter(|node| ports.iter().all(|port| node.report.serves(*port)));
-    serving.flat_map(|node| &node.addresses).copied().gather::<OrdSet<_>>().into_iter().collect()
+    serving.flat_map(|node| &node.addresses).copied().gather::<BTreeSet<_>>().into_iter().collect()
 }
 
 #[cfg(test)]

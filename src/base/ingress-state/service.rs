@@ -3,13 +3,13 @@
 //! Nodes watch Services anyway, so they need no watch of their own to notice the first route. The Service's endpoints are the nodes,
 //! which gives the proxies one address inside the cluster, and with a pool one outside.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use coracle_apimachinery::address::not_endpoint;
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, SERVICES};
 use coracle_apimachinery::client::{ApiResult, Client, PatchKind};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::ingress::{ACCESS_LOG_ANNOTATION, ENTRY_PORTS_ANNOTATION, FRONTS_ANNOTATION, NAMESPACE, SERVICE};
@@ -37,7 +37,7 @@ pub fn pool_addresses(objects: &Objects) -> Vec<IpAddr> {
 }
 
 /// The wanted ports that nodes are sent.
-pub(crate) fn published(wanted: &OrdSet<u16>) -> OrdSet<u16> {
+pub(crate) fn published(wanted: &BTreeSet<u16>) -> BTreeSet<u16> {
     let (web, others): (Vec<u16>, Vec<u16>) =
         wanted.iter().partition(|port| [HTTP_PORT, HTTPS_PORT].contains(port) || **port >= PRIVATE_PORTS_START);
     web.into_iter().chain(others).take(PORTS_MAX).gather()
@@ -70,7 +70,7 @@ impl Publisher {
     ///
     /// # Errors
     /// The first request that fails.
-    pub async fn sync(&self, client: &Client, wanted: Option<&OrdSet<u16>>, nodes: &[Node]) -> ApiResult<()> {
+    pub async fn sync(&self, client: &Client, wanted: Option<&BTreeSet<u16>>, nodes: &[Node]) -> ApiResult<()> {
         let ports = wanted.map(published).filter(|ports| !ports.is_empty());
         write(client, &SERVICES.object(NAMESPACE, SERVICE), ports.as_ref().map(|ports| self.service(ports))).await?;
         for family in ["IPv4", "IPv6"] {
@@ -81,7 +81,7 @@ impl Publisher {
         Ok(())
     }
 
-    fn service(&self, ports: &OrdSet<u16>) -> Value {
+    fn service(&self, ports: &BTreeSet<u16>) -> Value {
         let ports: Vec<Value> = ports.iter().copied().map(port).collect();
         let mut spec = json!({"type": "ClusterIP", "ipFamilyPolicy": "PreferDualStack", "ports": ports});
         if self.has_pool {
@@ -107,7 +107,7 @@ fn port(number: u16) -> Value {
 
 /// The nodes that serve the most ports. A port that one of them refuses would lead to another program, so it has no endpoints.
 /// A node stays while it has yet to report on a new port: without an endpoint it would lose the pool's address and its connections.
-pub(crate) fn slice(name: &str, family: &str, ports: &OrdSet<u16>, nodes: &[Node]) -> Option<Value> {
+pub(crate) fn slice(name: &str, family: &str, ports: &BTreeSet<u16>, nodes: &[Node]) -> Option<Value> {
     let served = |node: &Node| -> Vec<u16> { ports.iter().copied().filter(|port| node.report.serves(*port)).collect() };
     let best = nodes.iter().map(served).max_by_key(Vec::len).filter(|best| !best.is_empty())?;
     let is_endpoint = |node: &&Node| {
@@ -184,7 +184,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_service_that_only_has_defaults_added_is_not_written() {
-        let (publisher, ports) = (Publisher::new(false, &Objects::default()), OrdSet::from([80]));
+        let (publisher, ports) = (Publisher::new(false, &Objects::default()), BTreeSet::from([80]));
         let mut stored = publisher.service(&ports);
         stored["spec"]["ports"][0]["targetPort"] = 80.into();
         let missing = (404, json!({"reason": "NotFound"}).to_string());

@@ -1,9 +1,10 @@
 //! Digests what the cluster's settings come from into the object of [`coracle_routes::Kind::Settings`].
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use coracle_apimachinery::client::watch::Target;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
 use coracle_apimachinery::json::{self, canonical_base64, items, text};
 use coracle_apimachinery::names;
@@ -42,7 +43,7 @@ enum Error {
 
 #[derive(Default)]
 pub(crate) struct Settings {
-    objects: OrdMap<(Input, Name), Value>,
+    objects: BTreeMap<(Input, Name), Value>,
     /// The last valid digest, which stays in effect while the values are invalid.
     valid: Option<Value>,
     /// The Secret [`RECORD`], while the stored one differs.
@@ -95,7 +96,7 @@ pub fn settings_of(system: Value, config: Value, secrets: Vec<Value>, has_traefi
 }
 
 impl Settings {
-    pub(crate) fn names(&self, input: &Input) -> OrdSet<Name> {
+    pub(crate) fn names(&self, input: &Input) -> BTreeSet<Name> {
         self.objects.keys().filter(|(other, _)| other == input).map(|(_, name)| name.clone()).collect()
     }
 

@@ -1,8 +1,9 @@
 //! Keeps [`Objects`] current, and watches no more than the present routes need.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::load_balancer::METALLB_DEFINITION;
 use coracle_apimachinery::{budget, json, names};
@@ -34,7 +35,7 @@ struct Watch {
     number: u64,
     progress: Progress,
     /// What the list in progress has not shown yet.
-    unseen: OrdSet<Name>,
+    unseen: BTreeSet<Name>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -42,9 +43,9 @@ struct Watch {
 #[derive(Debug, Default)]
 pub struct Batch {
     /// The objects that differ in what compilation reads.
-    pub content: OrdSet<Origin>,
+    pub content: BTreeSet<Origin>,
     /// Those, and the objects that differ in their status, in how routes name them, or in whether they have been listed.
-    pub touched: OrdSet<Origin>,
+    pub touched: BTreeSet<Origin>,
 }
 
 /// The objects that routes are compiled from. Dropping it ends its watches.
@@ -53,23 +54,23 @@ pub struct Batch {
 pub struct Source {
     client: Client,
     queue: Queue,
-    watches: OrdMap<Subject, Watch>,
+    watches: BTreeMap<Subject, Watch>,
     started: u64,
     objects: Objects,
     /// The names of the CustomResourceDefinitions that define routing kinds or monitors, and MetalLB's.
-    definitions: OrdSet<Name>,
+    definitions: BTreeSet<Name>,
     /// All Services as JSON.
-    services: OrdMap<Name, Box<[u8]>>,
+    services: BTreeMap<Name, Box<[u8]>>,
     references: References,
     excerpts: Excerpts,
     settings: Settings,
     /// Only the leader needs them.
     substitutes: Option<Substitutes>,
     /// The changes that `references` has not followed yet.
-    unfollowed: OrdSet<Origin>,
+    unfollowed: BTreeSet<Origin>,
     batch: Batch,
     /// The watches whose first list is awaited.
-    listing: OrdSet<Subject>,
+    listing: BTreeSet<Subject>,
     /// The watches may no longer be the needed ones.
     is_stale: bool,
     is_changed: bool,
@@ -94,18 +95,18 @@ impl Source {
         Self {
             client,
             queue: Queue::new(),
-            watches: OrdMap::new(),
+            watches: BTreeMap::new(),
             started: 0,
             objects: Objects::default(),
-            definitions: OrdSet::new(),
-            services: OrdMap::new(),
+            definitions: BTreeSet::new(),
+            services: BTreeMap::new(),
             references: References::default(),
             excerpts: Excerpts::default(),
             settings: Settings::default(),
             substitutes: None,
-            unfollowed: OrdSet::new(),
+            unfollowed: BTreeSet::new(),
             batch: Batch::default(),
-            listing: OrdSet::new(),
+            listing: BTreeSet::new(),
             is_stale: true,
             is_changed: true,
             is_first_load: true,
@@ -298,12 +299,12 @@ impl Source {
             .owned()
             .run(arguments, |(client, sender, is_first_load)| watch::run(client, sender, is_first_load));
         let _task = AbortOnDropHandle::new(coracle_tasks::spawn(task));
-        let watch = Watch { number: self.started, progress: Progress::Listing, unseen: OrdSet::new(), _task };
+        let watch = Watch { number: self.started, progress: Progress::Listing, unseen: BTreeSet::new(), _task };
         self.watches.insert(subject, watch);
     }
 
     /// The objects that are held for a subject.
-    fn names(&self, subject: &Subject) -> OrdSet<Name> {
+    fn names(&self, subject: &Subject) -> BTreeSet<Name> {
         match subject {
             Subject::Definitions => self.definitions.clone(),
             Subject::Monitors(resource) => {
@@ -313,13 +314,13 @@ impl Source {
             Subject::Setting(input) => self.settings.names(input),
             Subject::All(Kind::Service) => self.services.keys().cloned().collect(),
             Subject::All(kind) => self.objects.names(*kind).cloned().collect(),
-            Subject::One(_, name) => OrdSet::from([name.clone()]),
+            Subject::One(_, name) => BTreeSet::from([name.clone()]),
         }
     }
 
     fn receive(&mut self, Message { subject, number, update, .. }: Message) {
         let is_list = matches!(update, Update::NotServed | Update::Event(Event::Restarted));
-        let held = if is_list { self.names(&subject) } else { OrdSet::new() };
+        let held = if is_list { self.names(&subject) } else { BTreeSet::new() };
         let Some(watch) = self.watches.get_mut(&subject).filter(|watch| watch.number == number) else { return };
         let before = watch.progress;
         let mut changes = Vec::new();

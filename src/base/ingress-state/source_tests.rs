@@ -1,8 +1,8 @@
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::client::Client;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_routes::Kind;
 use coracle_routes::table::Name;
 use http::{Request, Response};
@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use crate::Source;
 
 /// An API whose collections never change, and the last segments of the paths that were listed. `stuck` never responds.
-fn api(collections: Value, stuck: &'static str) -> (Client, Arc<Mutex<OrdSet<String>>>) {
-    let listed: Arc<Mutex<OrdSet<String>>> = Arc::default();
+fn api(collections: Value, stuck: &'static str) -> (Client, Arc<Mutex<BTreeSet<String>>>) {
+    let listed: Arc<Mutex<BTreeSet<String>>> = Arc::default();
     let log = listed.clone();
     let service = tower::service_fn(move |request: Request<Body>| {
         let (path, query) = (request.uri().path().to_owned(), request.uri().query().unwrap_or_default().to_owned());
@@ -87,7 +87,7 @@ async fn without_a_route_of_ours_only_what_could_make_one_is_watched() {
         Source::new(client).changed().await;
         assert_eq!(
             *listed.lock(),
-            OrdSet::from_iter(idle.split(' ').chain(settings.split_whitespace()).map(str::to_owned))
+            BTreeSet::from_iter(idle.split(' ').chain(settings.split_whitespace()).map(str::to_owned))
         );
     }
 }

@@ -1,11 +1,11 @@
 //! Writes the Services of Traefik's chart, and makes the proxies the endpoints of all Services that would lead to its pods.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, ENDPOINTS, SERVICES};
 use coracle_apimachinery::client::{ApiResult, Client, PatchKind};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::quarantine::digest;
@@ -71,7 +71,7 @@ async fn apply(client: &Client, mut service: Value) -> ApiResult<()> {
 
 fn slices(objects: &Objects, service: &Value, nodes: &[Node]) -> Vec<Value> {
     let (name, targets) = (text(&service["metadata"], "name"), services::targets(objects, service));
-    let ports: OrdSet<u16> = targets.iter().map(|(_, port)| *port).gather();
+    let ports: BTreeSet<u16> = targets.iter().map(|(_, port)| *port).gather();
     let of_family = |family: &str| {
         let mut slice = slice(&format!("{name}-{SERVICE}-{}", family.to_lowercase()), family, &ports, nodes)?;
         let served = targets.iter().filter(|(_, port)| items(&slice["ports"]).any(|it| it["port"] == *port));

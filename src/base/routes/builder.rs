@@ -1,8 +1,8 @@
 //! Collects the listeners and rules of one object, and what they cost its namespace.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::{budget, regexp};
 use http::StatusCode;
@@ -82,7 +82,7 @@ pub(crate) struct Context {
 /// The regular expressions that some fragment holds.
 #[derive(Default)]
 pub(crate) struct Patterns {
-    known: OrdMap<Token, Weak<Pattern>>,
+    known: BTreeMap<Token, Weak<Pattern>>,
     prune_at: usize,
 }
 
@@ -149,12 +149,12 @@ pub(crate) struct Builder<'a> {
     pub closure: Option<&'a str>,
     pub fragment: Fragment,
     /// Hosts of other namespaces, of which the object gets nothing but the path of an outpost.
-    pub outposts: OrdSet<Host>,
+    pub outposts: BTreeSet<Host>,
     cache: &'a mut Patterns,
     /// By place and the namespace of the listener.
-    parts: OrdMap<(Place, String), Part>,
-    patterns: OrdMap<Token, Result<Pattern, String>>,
-    amounts: OrdMap<&'static Limit, usize>,
+    parts: BTreeMap<(Place, String), Part>,
+    patterns: BTreeMap<Token, Result<Pattern, String>>,
+    amounts: BTreeMap<&'static Limit, usize>,
     /// The first limit that the object exceeds by itself.
     excess: Option<String>,
 }
@@ -185,7 +185,7 @@ impl<'a> Builder<'a> {
             patterns,
             amounts,
             excess: None,
-            outposts: OrdSet::new(),
+            outposts: BTreeSet::new(),
         }
     }
 

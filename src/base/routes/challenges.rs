@@ -1,9 +1,9 @@
 //! The responses to ACME HTTP-01 and TLS-ALPN-01 challenges (RFC 8555, RFC 8737), which the leader publishes in one ConfigMap.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use coracle_apimachinery::collections::OrdMap;
 use serde_json::Value;
 
 use crate::filter::Filter;
@@ -46,8 +46,8 @@ pub(crate) fn certificates(objects: &Objects) -> Vec<(Slot, Setting)> {
 }
 
 /// The rules for the tokens of each host. Only exact paths are taken, so other ACME clients keep working.
-pub(crate) fn read(objects: &Objects) -> OrdMap<Domain, Vec<Rule>> {
-    let (name, mut rules) = (config_map(), OrdMap::<Domain, Vec<Rule>>::new());
+pub(crate) fn read(objects: &Objects) -> BTreeMap<Domain, Vec<Rule>> {
+    let (name, mut rules) = (config_map(), BTreeMap::<Domain, Vec<Rule>>::new());
     let Some(tokens) = objects.get(Kind::ConfigMap, &name).and_then(|map| map["data"].as_object()) else {
         return rules;
     };

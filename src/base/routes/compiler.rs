@@ -1,9 +1,8 @@
 //! Keeps the result for each object, and compiles it again only when something that it has read changes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 
 use crate::builder::{Builder, Context, Fragment, Patterns};
 use crate::closing::Form;
@@ -46,11 +45,11 @@ struct Unit {
 #[derive(Debug, Default)]
 pub struct Changes {
     /// The objects whose report or wanted certificates may differ.
-    pub reports: OrdSet<Origin>,
+    pub reports: BTreeSet<Origin>,
     /// Whether [`Compiler::host_owners`] may differ.
     pub has_owners: bool,
     /// What has entered or left [`Compiler::self_signed`].
-    pub self_signed: OrdSet<String>,
+    pub self_signed: BTreeSet<String>,
 }
 
 /// Follows [`Objects`]. Its result depends on their state, and not on the changes that led to it.
@@ -58,13 +57,13 @@ pub struct Changes {
 pub struct Compiler {
     context: Context,
     outlines: Outlines,
-    units: OrdMap<Arc<Origin>, Box<Unit>>,
+    units: BTreeMap<Arc<Origin>, Box<Unit>>,
     readers: Index,
-    stale: OrdMap<(Phase, Id), Cause>,
+    stale: BTreeMap<(Phase, Id), Cause>,
     /// Where the next turn of a namespace begins, so that repeated changes do not starve its younger routes.
-    resume_at: OrdMap<String, Id>,
+    resume_at: BTreeMap<String, Id>,
     retries: Retries,
-    ledgers: OrdMap<(Phase, Form), Ledger>,
+    ledgers: BTreeMap<(Phase, Form), Ledger>,
     patterns: Patterns,
     sites: Sites,
     offers: crate::tls::offers::Offers,
@@ -81,10 +80,10 @@ impl Compiler {
     pub fn update(
         &mut self,
         objects: &mut Objects,
-        changed: &OrdSet<Origin>,
+        changed: &BTreeSet<Origin>,
         apply: &mut dyn FnMut(Change),
     ) -> Changes {
-        let mut ports = OrdSet::from([HTTP_PORT, HTTPS_PORT]);
+        let mut ports = BTreeSet::from([HTTP_PORT, HTTPS_PORT]);
         let mut outlines = std::mem::take(&mut self.outlines);
         outlines.update(objects, changed, &mut |delta| self.follow(&delta, &mut ports));
         changed.iter().filter_map(|origin| outlines.get(origin)).for_each(|(id, _)| self.mark(id, Cause::Other));
@@ -143,7 +142,7 @@ impl Compiler {
     }
 
     /// The ports of the table.
-    pub fn ports(&self) -> OrdSet<u16> {
+    pub fn ports(&self) -> BTreeSet<u16> {
         self.sites.ports()
     }
 
@@ -156,15 +155,15 @@ impl Compiler {
     /// object would otherwise take a new name for good.
     pub fn hold_owners(&mut self) {
         let text = self.host_owners();
-        self.context.owners.set_record(&text, &mut OrdSet::new());
+        self.context.owners.set_record(&text, &mut BTreeSet::new());
     }
 
     /// The members that [`crate::self_signed::secret`] needs, without its key.
-    pub fn self_signed(&self) -> &OrdSet<String> {
+    pub fn self_signed(&self) -> &BTreeSet<String> {
         self.sites.self_signed.members()
     }
 
-    fn follow(&mut self, delta: &Delta<'_>, ports: &mut OrdSet<u16>) {
+    fn follow(&mut self, delta: &Delta<'_>, ports: &mut BTreeSet<u16>) {
         let (id, none) = (delta.id, Outline::default());
         let (old, new) = (delta.old.unwrap_or(&none), delta.new.unwrap_or(&none));
         self.context.owners.replace(id, &old.claims, &new.claims);
@@ -196,7 +195,7 @@ impl Compiler {
     }
 
     fn compile_stale(&mut self, objects: &mut Objects) {
-        let (mut spent, mut postponed) = (OrdMap::<String, Duration>::new(), Vec::new());
+        let (mut spent, mut postponed) = (BTreeMap::<String, Duration>::new(), Vec::new());
         let resume_at = std::mem::take(&mut self.resume_at);
         loop {
             while let Some(((phase, id), cause)) = self.stale.pop_first() {

@@ -65,7 +65,7 @@ pub use objects::{Difference, Id, Identity, Kind, Objects};
 pub use references::References;
 pub use report::{Problem, Report, WantedCertificate};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use table::{Name, Origin, Table};
 
@@ -97,7 +97,7 @@ impl Default for Options {
 pub struct Compiled {
     pub table: Table,
     /// Has an entry for every Ingress of our classes, and none for those of other controllers.
-    pub reports: OrdMap<Origin, Report>,
+    pub reports: BTreeMap<Origin, Report>,
     pub certificates: Vec<WantedCertificate>,
     /// What the leader stores under [`owners::KEY`] in [`owners::config_map`].
     pub host_owners: String,
@@ -115,6 +115,6 @@ pub fn compile(objects: &Objects, options: &Options) -> Compiled {
 }
 
 /// The Secrets, ConfigMaps and Services that [`compile`] reads. To follow changes, keep [`References`].
-pub fn references(objects: &Objects) -> OrdSet<(Kind, Name)> {
+pub fn references(objects: &Objects) -> BTreeSet<(Kind, Name)> {
     References::of(objects).all().into_iter().map(|origin| (origin.kind, origin.name)).collect()
 }

@@ -1,9 +1,8 @@
 //! Parsing, printing and comparing host and object names.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::fmt;
-
-use coracle_apimachinery::collections::OrdMap;
 
 use crate::table::{Host, Name};
 
@@ -30,7 +29,7 @@ impl Domain {
     }
 
     /// The keys that it [spans](Self::spans).
-    pub(crate) fn within<'a, T>(&'a self, map: &'a OrdMap<Self, T>) -> impl Iterator<Item = &'a Self> {
+    pub(crate) fn within<'a, T>(&'a self, map: &'a BTreeMap<Self, T>) -> impl Iterator<Item = &'a Self> {
         map.range(self.clone()..).map(|(other, _)| other).take_while(move |other| self.spans(other))
     }
 

@@ -1,10 +1,10 @@
 //! The objects that routes are compiled from.
 
 use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::json::{self, text};
 use coracle_apimachinery::ordering::Gather;
 use serde::de::DeserializeOwned;
@@ -219,7 +219,7 @@ struct Entry {
 /// They stay JSON, which is a tenth of their decoded size, and are decoded from their first use until [`Self::release`].
 #[derive(Default)]
 pub struct Objects {
-    entries: OrdMap<Arc<Origin>, Entry>,
+    entries: BTreeMap<Arc<Origin>, Entry>,
     terms: Index,
     /// With the bytes of their JSON.
     decoded: Mutex<(Vec<Id>, usize)>,
@@ -292,7 +292,7 @@ impl Objects {
     }
 
     /// All objects.
-    pub fn origins(&self) -> OrdSet<Origin> {
+    pub fn origins(&self) -> BTreeSet<Origin> {
         self.entries.keys().map(|origin| Origin::clone(origin)).gather()
     }
 
@@ -348,8 +348,8 @@ impl Objects {
     }
 
     /// The inputs that differ after a change of these objects.
-    pub(crate) fn tokens(&self, changed: &OrdSet<Origin>) -> OrdSet<Token> {
-        let mut tokens = OrdSet::new();
+    pub(crate) fn tokens(&self, changed: &BTreeSet<Origin>) -> BTreeSet<Token> {
+        let mut tokens = BTreeSet::new();
         for origin in changed {
             tokens.extend([Input::Object(origin.kind, &origin.name).token(), Input::All(origin.kind).token()]);
             tokens.extend(traefik_kinds::term(origin));

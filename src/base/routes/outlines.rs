@@ -1,8 +1,8 @@
 //! The first step of compilation: which objects are ours, and what each claims and names. It reads no Secret.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 
 use crate::incremental::inputs::{Index, Input, Recording, Token};
@@ -25,7 +25,7 @@ pub(crate) struct Outline {
     pub shares: usize,
     pub facts: Vec<Token>,
     /// Of a Gateway's listeners, each with whether it has TLS.
-    pub ports: OrdSet<(u16, bool)>,
+    pub ports: BTreeSet<(u16, bool)>,
     pub references: Named,
     /// Why the object must be closed.
     pub excess: Option<String>,
@@ -49,7 +49,7 @@ struct Entry {
 /// The outlines of all objects.
 #[derive(Default)]
 pub(crate) struct Outlines {
-    entries: OrdMap<Arc<Origin>, Entry>,
+    entries: BTreeMap<Arc<Origin>, Entry>,
     readers: Index,
     sizes: Ledger,
     references: Ledger,
@@ -62,8 +62,13 @@ impl Outlines {
     }
 
     /// Follows the objects that have `changed`, and passes each difference to `apply`.
-    pub(crate) fn update(&mut self, objects: &mut Objects, changed: &OrdSet<Origin>, apply: &mut dyn FnMut(Delta<'_>)) {
-        let mut stale = OrdSet::new();
+    pub(crate) fn update(
+        &mut self,
+        objects: &mut Objects,
+        changed: &BTreeSet<Origin>,
+        apply: &mut dyn FnMut(Delta<'_>),
+    ) {
+        let mut stale = BTreeSet::new();
         for origin in changed.iter().filter(|origin| translations::of(origin.kind).is_some()) {
             let id = objects.id(origin);
             if self.entries.get(origin).is_some_and(|entry| Some(&entry.id) != id) {
@@ -131,9 +136,9 @@ impl Outlines {
             self.references.release(id);
             return omitted(limit.to_string());
         }
-        let ports: OrdSet<u16> = outline.ports.iter().map(|(port, _)| *port).gather();
+        let ports: BTreeSet<u16> = outline.ports.iter().map(|(port, _)| *port).gather();
         let mut charges: Vec<_> = ports.into_iter().map(|port| Charge::Shared(&limits::PORTS, port.into())).collect();
-        let named: OrdSet<&Origin> = outline.references.iter().map(|(origin, _)| origin).gather();
+        let named: BTreeSet<&Origin> = outline.references.iter().map(|(origin, _)| origin).gather();
         for Origin { kind, name } in named {
             let token = Input::Object(*kind, name).token();
             charges.extend(
@@ -143,7 +148,7 @@ impl Outlines {
             charges.extend((*kind != Kind::Service).then_some(Charge::Shared(&limits::WATCHES, token)));
         }
         if let Err(limit) = self.references.charge(id, charges) {
-            (outline.references, outline.ports) = (Named::default(), OrdSet::new());
+            (outline.references, outline.ports) = (Named::default(), BTreeSet::new());
             outline.excess.get_or_insert_with(|| limit.to_string());
         }
         outline.facts.extend(outline.ports.iter().map(|(port, tls)| Input::Port(*port, *tls).token()));

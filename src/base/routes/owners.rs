@@ -3,9 +3,9 @@
 //! A name belongs to the namespace that used it first, for as long as it uses it. The age of objects cannot show that alone, because
 //! an old object can be edited to name another's host. The leader therefore records the owners, and recorded owners precede all others.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::{Gather, Order};
 use serde_json::Value;
 
@@ -85,7 +85,7 @@ pub struct Owner {
     pub namespace: String,
     /// The namespace whose route brought the name to the owner's Gateway. Later routes gain no right to it.
     guest: Option<String>,
-    shared_with: OrdSet<Arc<[String]>>,
+    shared_with: BTreeSet<Arc<[String]>>,
     is_exclusive: bool,
     /// The other namespaces that use the name because it is shared, sorted.
     borrowers: Vec<String>,
@@ -137,23 +137,23 @@ struct Rank {
 struct Claimant {
     hosts: Tally<Domain>,
     /// Those beyond [`HOSTS_MAX`].
-    excess: OrdSet<Domain>,
+    excess: BTreeSet<Domain>,
 }
 
 /// The owner of every name in use.
 #[derive(Default)]
 pub(crate) struct Owners {
-    claims: OrdMap<Domain, Vec<(Id, Arc<Claim>)>>,
-    claimants: OrdMap<String, Claimant>,
+    claims: BTreeMap<Domain, Vec<(Id, Arc<Claim>)>>,
+    claimants: BTreeMap<String, Claimant>,
     /// The stored lines, sorted.
     recorded: Vec<Box<str>>,
-    by_host: OrdMap<Domain, Box<(Arc<Owner>, Rank)>>,
+    by_host: BTreeMap<Domain, Box<(Arc<Owner>, Rank)>>,
     /// Whether each port of a Gateway has TLS.
-    protocols: OrdMap<u16, bool>,
+    protocols: BTreeMap<u16, bool>,
     /// The lines of `by_host`.
-    lines: OrdSet<String>,
-    stale: OrdSet<Domain>,
-    stale_claimants: OrdSet<String>,
+    lines: BTreeSet<String>,
+    stale: BTreeSet<Domain>,
+    stale_claimants: BTreeSet<String>,
     is_changed: bool,
     /// Two of the namespaces that claim names.
     first_tenants: Vec<String>,
@@ -230,13 +230,13 @@ impl Owners {
     }
 
     /// Reads the stored record, and adds the ports whose lines differ to `ports`.
-    pub(crate) fn read_record(&mut self, objects: &Objects, ports: &mut OrdSet<u16>) {
+    pub(crate) fn read_record(&mut self, objects: &Objects, ports: &mut BTreeSet<u16>) {
         let stored = objects.get(Kind::ConfigMap, &config_map()).and_then(|map| map["data"][KEY].as_str());
         self.set_record(stored.unwrap_or_default(), ports);
     }
 
     /// As [`Self::read_record`], from its text.
-    pub(crate) fn set_record(&mut self, text: &str, ports: &mut OrdSet<u16>) {
+    pub(crate) fn set_record(&mut self, text: &str, ports: &mut BTreeSet<u16>) {
         let mut lines: Vec<&str> = text.lines().collect();
         lines.sort_unstable();
         // The record is long and changes by a few lines, so only the range between the first and the last difference is read.
@@ -245,7 +245,7 @@ impl Owners {
         let kept = ends.take_while(|(old, new)| old[..] == new[..]).count();
         let (new, end) = (&lines[start..lines.len() - kept], self.recorded.len() - kept);
         let old: Vec<Box<str>> = self.recorded.splice(start..end, new.iter().map(|line| Box::from(*line))).collect();
-        let (old, new): (OrdSet<&str>, OrdSet<&str>) =
+        let (old, new): (BTreeSet<&str>, BTreeSet<&str>) =
             (old.iter().map(|it| &**it).gather(), new.iter().copied().gather());
         for subject in old.symmetric_difference(&new).filter_map(|line| line.split(' ').next()) {
             ports.extend(subject.strip_prefix(':').and_then(|port| port.parse::<u16>().ok()));
@@ -371,7 +371,7 @@ impl Owners {
             lines.extend(own.map(|line| (!self.is_recorded(&line), entry.1.id.namespace(), line)));
         }
         lines.order_by(Ord::cmp);
-        let (mut sizes, mut within, mut beyond) = (OrdMap::<&str, usize>::new(), Vec::new(), Vec::new());
+        let (mut sizes, mut within, mut beyond) = (BTreeMap::<&str, usize>::new(), Vec::new(), Vec::new());
         for (_, namespace, line) in lines {
             let size = sizes.entry(namespace).or_default();
             *size += line.len() + 1;
@@ -390,7 +390,7 @@ impl Owners {
             ranked.push((own.map(|(id, claim)| self.rank(id, claim)).min(), host));
         }
         ranked.order_by(Ord::cmp);
-        let excess: OrdSet<Domain> = ranked.into_iter().skip(HOSTS_MAX).map(|(_, host)| host.clone()).gather();
+        let excess: BTreeSet<Domain> = ranked.into_iter().skip(HOSTS_MAX).map(|(_, host)| host.clone()).gather();
         self.stale.extend(claimant.excess.symmetric_difference(&excess).cloned());
         claimant.excess = excess;
         if !claimant.hosts.0.is_empty() {
@@ -420,7 +420,7 @@ impl Owners {
             lender: self.recorded_owner(&host.0).filter(|_| rank.is_borrowed).map(str::to_owned),
             trusted: self.trusted.clone(),
         };
-        let users: OrdSet<String> = claims.iter().flat_map(|(_, claim)| claim.users()).gather();
+        let users: BTreeSet<String> = claims.iter().flat_map(|(_, claim)| claim.users()).gather();
         let borrows = |user: &String| match owner.lender {
             Some(_) => self.has_borrowed(&host.0, user),
             None => !owner.holds(user) && owner.admits(user, user),

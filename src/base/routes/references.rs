@@ -1,7 +1,8 @@
 //! The Secrets, ConfigMaps and Services that routes name.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_apimachinery::budget;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::{Gather, Order};
 use serde_json::Value;
 
@@ -91,7 +92,7 @@ pub struct References {
     outlines: Outlines,
     named: Tally<(Origin, Keys)>,
     /// For each named Service of type ExternalName, the Service that it stands for.
-    aliases: OrdMap<Origin, Origin>,
+    aliases: BTreeMap<Origin, Origin>,
     aliased: Tally<Origin>,
     /// Ingresses and Gateways of our classes.
     entrances: usize,
@@ -106,8 +107,8 @@ impl References {
     }
 
     /// Follows the objects that have `changed`. Returns the objects that are now named or not, or of which other keys are read.
-    pub fn update(&mut self, objects: &mut Objects, changed: &OrdSet<Origin>) -> OrdSet<Origin> {
-        let (had_routes, mut differing) = (self.has_routes(), OrdSet::new());
+    pub fn update(&mut self, objects: &mut Objects, changed: &BTreeSet<Origin>) -> BTreeSet<Origin> {
+        let (had_routes, mut differing) = (self.has_routes(), BTreeSet::new());
         let Self { outlines, named, entrances, .. } = self;
         outlines.update(objects, changed, &mut |delta| {
             for reference in delta.new.into_iter().flat_map(|outline| outline.references.iter()) {
@@ -152,7 +153,7 @@ impl References {
     }
 
     /// All that routes name.
-    pub fn all(&self) -> OrdSet<Origin> {
+    pub fn all(&self) -> BTreeSet<Origin> {
         self.named.0.keys().map(|(origin, _)| origin).chain(self.aliased.0.keys()).cloned().gather()
     }
 
@@ -182,7 +183,7 @@ impl References {
         from.take_while(move |(other, _)| other == origin).map(|(_, keys)| *keys)
     }
 
-    fn follow_alias(&mut self, objects: &Objects, service: Origin, differing: &mut OrdSet<Origin>) {
+    fn follow_alias(&mut self, objects: &Objects, service: Origin, differing: &mut BTreeSet<Origin>) {
         let spec = self.keys(&service).next().and_then(|_| resolve::ServiceSpec::read(objects, &service.name));
         let target = spec.and_then(|spec| resolve::service_of_host(spec.external_name()?));
         let old = self.aliases.remove(&service);

@@ -3,9 +3,9 @@
 //! The leader keeps them in one Secret of its own. The Secret that a route names stays absent, so that its owner can create it later
 //! and a Gateway's reference to it stays unresolved.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 
 use crate::incremental::tally::Tally;
@@ -37,22 +37,22 @@ pub fn default_secret_name(ingress: &str, hosts: &[String]) -> String {
 #[derive(Default)]
 pub(crate) struct SelfSigned {
     certificates: Members,
-    sites: OrdSet<SiteKey>,
+    sites: BTreeSet<SiteKey>,
     users: Tally<String>,
-    members: OrdSet<String>,
+    members: BTreeSet<String>,
     has_fallback: bool,
 }
 
-type Members = OrdMap<String, Arc<Certificate>>;
+type Members = BTreeMap<String, Arc<Certificate>>;
 
 impl SelfSigned {
     /// The members that the Secret needs, without [`KEY`].
-    pub(crate) fn members(&self) -> &OrdSet<String> {
+    pub(crate) fn members(&self) -> &BTreeSet<String> {
         &self.members
     }
 
     /// The certificate for server names without a site. A change of the members is added to `changed`.
-    pub(crate) fn fallback(&mut self, is_needed: bool, changed: &mut OrdSet<String>) -> Option<&Arc<Certificate>> {
+    pub(crate) fn fallback(&mut self, is_needed: bool, changed: &mut BTreeSet<String>) -> Option<&Arc<Certificate>> {
         if std::mem::replace(&mut self.has_fallback, is_needed) != is_needed {
             self.count(FALLBACK.to_owned(), is_needed, changed);
         }
@@ -87,7 +87,7 @@ impl SelfSigned {
 
     /// Gives a certificate to a site of a TLS port that ends TLS and has none: that of a less specific site may be another
     /// namespace's. A member that is now needed, or no longer, is added to `changed`.
-    pub(crate) fn certify(&mut self, key: &SiteKey, site: Option<&mut Site>, changed: &mut OrdSet<String>) {
+    pub(crate) fn certify(&mut self, key: &SiteKey, site: Option<&mut Site>, changed: &mut BTreeSet<String>) {
         let ends_tls = |site: &Site| !site.hosts.is_empty() || site.streams.iter().any(|stream| stream.terminate);
         let differs = match site.filter(|site| site.certificates.is_empty() && ends_tls(site)) {
             Some(site) => {
@@ -101,7 +101,7 @@ impl SelfSigned {
         }
     }
 
-    fn count(&mut self, name: String, is_added: bool, changed: &mut OrdSet<String>) {
+    fn count(&mut self, name: String, is_added: bool, changed: &mut BTreeSet<String>) {
         let differs = match is_added {
             true => self.users.add(name.clone()) && self.members.insert(name.clone()),
             false => self.users.remove(&name) && self.members.remove(&name),
@@ -153,7 +153,7 @@ mod tests {
         let mut self_signed = SelfSigned::default();
         self_signed.read(&objects);
         for site in &mut sites {
-            self_signed.certify(&(443, Domain(site.host.clone())), Some(site), &mut OrdSet::new());
+            self_signed.certify(&(443, Domain(site.host.clone())), Some(site), &mut BTreeSet::new());
         }
         let chain = |site: &Site| site.certificates.first().map(|it| String::from_utf8(it.chain.clone()).unwrap());
         let chains: Vec<String> = sites.iter().map(|site| chain(site).unwrap_or_default()).collect();

@@ -3,9 +3,9 @@
 //! A site depends only on its own name and the wildcards above it, so a change rebuilds at most the sites that its name covers.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::{Gather, Order};
 
 use crate::builder::Precedence;
@@ -32,7 +32,7 @@ pub(crate) type SiteKey = (u16, Domain);
 /// A site's rules for one name, or with `None` the site itself.
 pub(crate) type Place = (SiteKey, Option<Domain>);
 /// The namespaces of changed parts: of the Ingress or Gateway, and of the object itself.
-type Authors = OrdSet<(String, String)>;
+type Authors = BTreeSet<(String, String)>;
 type Entry = (Precedence, Rule);
 
 /// What one object adds to a [`Place`].
@@ -74,16 +74,16 @@ impl Head {
 #[derive(Default)]
 pub(crate) struct Sites {
     /// In the order that decides ties.
-    parts: OrdMap<Place, Vec<(Id, Part)>>,
-    heads: OrdMap<SiteKey, Head>,
-    ports: OrdMap<u16, Transport>,
-    challenges: OrdMap<Domain, Vec<Rule>>,
+    parts: BTreeMap<Place, Vec<(Id, Part)>>,
+    heads: BTreeMap<SiteKey, Head>,
+    ports: BTreeMap<u16, Transport>,
+    challenges: BTreeMap<Domain, Vec<Rule>>,
     pub self_signed: SelfSigned,
     /// The objects of which a site has not inherited all rules, and the inverse.
-    cut: OrdMap<SiteKey, Vec<Arc<Origin>>>,
-    cut_from: OrdSet<(Arc<Origin>, SiteKey)>,
-    touched: OrdMap<Place, Authors>,
-    stale: OrdSet<Place>,
+    cut: BTreeMap<SiteKey, Vec<Arc<Origin>>>,
+    cut_from: BTreeSet<(Arc<Origin>, SiteKey)>,
+    touched: BTreeMap<Place, Authors>,
+    stale: BTreeSet<Place>,
 }
 
 impl Sites {
@@ -114,7 +114,7 @@ impl Sites {
     }
 
     /// Reads the leader's challenges and self-signed certificates, if they have changed.
-    pub(crate) fn follow_records(&mut self, objects: &Objects, changed: &OrdSet<Origin>) {
+    pub(crate) fn follow_records(&mut self, objects: &Objects, changed: &BTreeSet<Origin>) {
         if changed.contains(&Origin { kind: Kind::Secret, name: self_signed::secret() }) {
             self.stale.extend(self.self_signed.read(objects).into_iter().map(|key| (key, None)));
         }
@@ -139,7 +139,7 @@ impl Sites {
         apply: &mut dyn FnMut(Change),
     ) {
         let touched = std::mem::take(&mut self.touched);
-        let ports: OrdSet<u16> = touched.keys().map(|((port, _), _)| *port).chain([HTTP_PORT]).gather();
+        let ports: BTreeSet<u16> = touched.keys().map(|((port, _), _)| *port).chain([HTTP_PORT]).gather();
         ports.into_iter().for_each(|port| self.refresh_port(port, owners, apply));
         for ((key, name), authors) in touched {
             let Some(name) = name else {
@@ -173,7 +173,7 @@ impl Sites {
         }
     }
 
-    pub(crate) fn ports(&self) -> OrdSet<u16> {
+    pub(crate) fn ports(&self) -> BTreeSet<u16> {
         self.ports.keys().copied().gather()
     }
 
@@ -203,8 +203,8 @@ impl Sites {
 
     fn refresh_head(&mut self, key: SiteKey, authors: &Authors, owners: &Owners) {
         let parts = || self.parts(&key, None).iter().map(|(_, part)| part);
-        let namespaces: OrdSet<&String> = parts().map(|part| &part.namespace).gather();
-        let mut secrets = OrdSet::new();
+        let namespaces: BTreeSet<&String> = parts().map(|part| &part.namespace).gather();
+        let mut secrets = BTreeSet::new();
         let certificates = parts().flat_map(|part| part.certificates.iter().map(move |it| (&part.namespace, it)));
         let certificates =
             certificates.filter(|&(_, certificate)| secrets.insert((&certificate.secret, &certificate.key)));
@@ -301,7 +301,7 @@ impl Sites {
     }
 
     fn site(&self, key: &SiteKey, head: &Head, owner: Option<&Owner>, cut: &mut Vec<Arc<Origin>>) -> Site {
-        let (mut rules, mut streams) = (OrdMap::<Domain, Vec<&Entry>>::new(), Vec::<Stream>::new());
+        let (mut rules, mut streams) = (BTreeMap::<Domain, Vec<&Entry>>::new(), Vec::<Stream>::new());
         for (name, parts) in self.names(key) {
             rules.insert(name.clone(), parts.iter().flat_map(|(_, part)| &part.rules).collect());
             streams.extend(streams_of(key, &mut parts.iter(), usize::MAX));

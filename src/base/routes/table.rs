@@ -1,9 +1,9 @@
 //! What the proxy serves. Every conflict and reference is resolved here already, so the proxy has no rules of Kubernetes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use ipnet::IpNet;
 
 use crate::cluster::telemetry::RouteLabel;
@@ -15,10 +15,10 @@ use crate::tls::{Setting, Slot};
 /// The listeners by TCP port.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Table {
-    pub ports: OrdMap<u16, Port>,
+    pub ports: BTreeMap<u16, Port>,
     /// The most specific entry that matches a name has its owner.
-    pub owners: OrdMap<Host, Arc<Owner>>,
-    pub tls: OrdMap<Slot, Setting>,
+    pub owners: BTreeMap<Host, Arc<Owner>>,
+    pub tls: BTreeMap<Slot, Setting>,
 }
 
 /// A difference between two tables. A table is consistent only after all changes of one update.

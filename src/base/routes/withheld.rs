@@ -3,8 +3,9 @@
 //!
 //! A route, a Middleware or a ConfigMap whose values may be credentials counts as a Secret, under its [`secret_name`].
 
+use std::collections::BTreeSet;
+
 use base64::prelude::{BASE64_STANDARD, Engine};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::pem;
 use serde_json::{Map, Value, json};
 
@@ -132,9 +133,9 @@ impl Certificate {
 /// The Secrets with the passwords, request headers and client certificates of a route or a stream.
 #[derive(Debug, Default, PartialEq)]
 pub struct Credentials {
-    pub all: OrdSet<Name>,
+    pub all: BTreeSet<Name>,
     /// Those that this node lacks.
-    pub withheld: OrdSet<Name>,
+    pub withheld: BTreeSet<Name>,
 }
 
 impl Credentials {

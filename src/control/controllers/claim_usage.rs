@@ -1,11 +1,11 @@
 //! The condition `Unused` of bound PersistentVolumeClaims, which says since when no pod has needed one (KEP-5541).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PODS};
 use coracle_apimachinery::client::{Api, Informer, Key, Object};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::volume::claim_names;
 use coracle_apimachinery::{conditions, kubernetes};
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
@@ -47,7 +47,7 @@ async fn enqueue_once_served(queue: Arc<Queue>, claims: Arc<Informer>) {
 
 /// How many volumes of pods that have not ended name each claim, whether or not those pods have a node.
 #[derive(Default)]
-struct Users(OrdMap<Key, usize>);
+struct Users(BTreeMap<Key, usize>);
 
 impl Users {
     /// Takes in a change of a pod, and returns the claims that have gained their first user or lost their last.

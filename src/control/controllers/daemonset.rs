@@ -1,11 +1,10 @@
 //! DaemonSets: one pod on every node that takes it.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{CONTROLLER_REVISIONS, DAEMON_SETS, NODES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Subscription};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::selector::Labels;
 use coracle_apimachinery::taint::{SCHEDULING, find_untolerated};
@@ -134,9 +133,9 @@ pub struct Rolling {
 }
 
 /// Plans one pass over all nodes.
-pub fn plan(nodes: &OrdMap<String, NodeEligibility>, daemons: &[Daemon], rolling: Option<Rolling>) -> Plan {
+pub fn plan(nodes: &BTreeMap<String, NodeEligibility>, daemons: &[Daemon], rolling: Option<Rolling>) -> Plan {
     let mut plan = Plan::default();
-    let mut by_node: OrdMap<&str, Vec<&Daemon>> = OrdMap::new();
+    let mut by_node: BTreeMap<&str, Vec<&Daemon>> = BTreeMap::new();
     for daemon in daemons {
         by_node.entry(&daemon.node).or_default().push(daemon);
     }
@@ -207,8 +206,8 @@ fn place(plan: &mut Plan, node: &str, takes: NodeEligibility, pods: &[&Daemon], 
 
 fn roll(
     plan: &mut Plan,
-    nodes: &OrdMap<String, NodeEligibility>,
-    by_node: &OrdMap<&str, Vec<&Daemon>>,
+    nodes: &BTreeMap<String, NodeEligibility>,
+    by_node: &BTreeMap<&str, Vec<&Daemon>>,
     rolling: Rolling,
 ) {
     let limit = |count: i32| usize::try_from(count).unwrap_or(0);
@@ -299,7 +298,7 @@ impl DaemonSets {
     }
 
     /// What every node makes of a pod of the template.
-    fn takes(&self, template: &PodTemplateSpec) -> OrdMap<String, NodeEligibility> {
+    fn takes(&self, template: &PodTemplateSpec) -> BTreeMap<String, NodeEligibility> {
         let info = PodInfo::new(&Pod { spec: template.spec.clone(), ..Pod::default() });
         let nodes: Vec<Arc<Object>> = self.nodes.read().iter().cloned().collect();
         nodes
@@ -434,7 +433,7 @@ fn new_status(object: &Object, old: &DaemonSetStatus, counts: &Counts, collision
     }
 }
 
-fn rolling(spec: &DaemonSetSpec, nodes: &OrdMap<String, NodeEligibility>) -> Option<Rolling> {
+fn rolling(spec: &DaemonSetSpec, nodes: &BTreeMap<String, NodeEligibility>) -> Option<Rolling> {
     let strategy = spec.update_strategy.as_ref();
     if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete") {
         return None;
@@ -519,7 +518,7 @@ mod tests {
     const STAYS: NodeEligibility = NodeEligibility { should_run: false, may_stay: true };
     const ONE: Rolling = Rolling { max_surge: 0, max_unavailable: 1 };
 
-    fn nodes(takes: &[(&str, NodeEligibility)]) -> OrdMap<String, NodeEligibility> {
+    fn nodes(takes: &[(&str, NodeEligibility)]) -> BTreeMap<String, NodeEligibility> {
         takes.iter().map(|(name, takes)| ((*name).to_owned(), *takes)).collect()
     }
 
@@ -587,7 +586,7 @@ mod tests {
         crate::testing::cache(&api, &NODES, "bad", json!({"spec": {"unschedulable": "yes"}}));
         crate::testing::cache(&api, &NODES, "good", json!({}));
         let controller = DaemonSets { api, events, sets, pods, nodes, revisions };
-        let expected = OrdMap::from([("bad".to_owned(), STAYS), ("good".to_owned(), YES)]);
+        let expected = BTreeMap::from([("bad".to_owned(), STAYS), ("good".to_owned(), YES)]);
         assert_eq!(controller.takes(&PodTemplateSpec::default()), expected);
     }
 }

@@ -1,11 +1,11 @@
 //! CustomResourceDefinitions: which names they get, and that their objects go with them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::CUSTOM_RESOURCE_DEFINITIONS;
 use coracle_apimachinery::client::{Api, Informer, Key, Object, PatchKind, Resource};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::conditions::{is_true_json, set_json};
 use coracle_apimachinery::names::FINALIZER_CLEANUP;
 use coracle_apimachinery::ordering::Gather;
@@ -99,7 +99,7 @@ impl From<&Value> for Claim {
 
 /// The names of all definitions: reading whole definitions for each question would cost megabytes.
 #[derive(Default)]
-struct Claims(OrdMap<Key, Claim>);
+struct Claims(BTreeMap<Key, Claim>);
 
 impl Claims {
     /// Notes a change; gives the definitions to check, among them those that a freed name may help.
@@ -115,11 +115,11 @@ impl Claims {
     /// The names that a definition may have, and why it does not get the others: reason and message.
     fn decide(&self, claim: &Claim) -> (Names, Option<(&'static str, String)>) {
         let others = || self.0.values().filter(|other| other.group == claim.group).map(|other| &other.accepted);
-        let resources: OrdSet<&String> =
+        let resources: BTreeSet<&String> =
             others().flat_map(|names| [&names.plural, &names.singular].into_iter().chain(&names.short_names)).gather();
-        let kinds: OrdSet<&String> = others().flat_map(|names| [&names.kind, &names.list_kind]).gather();
+        let kinds: BTreeSet<&String> = others().flat_map(|names| [&names.kind, &names.list_kind]).gather();
         let (wanted, mut names) = (&claim.wanted, claim.accepted.clone());
-        let take = |wanted: &String, accepted: &mut String, taken: &OrdSet<&String>, reason| {
+        let take = |wanted: &String, accepted: &mut String, taken: &BTreeSet<&String>, reason| {
             if wanted != accepted && taken.contains(wanted) {
                 return Some((reason, format!("{wanted:?} is already in use")));
             }
@@ -248,7 +248,7 @@ impl Cleanup {
     /// Deletes all objects; reports whether none is left.
     async fn empty(&self, resource: &Resource) -> Result<bool, ReconcileError> {
         let items = list_metadata(&self.api, resource, "").await?;
-        let namespaces: OrdSet<String> =
+        let namespaces: BTreeSet<String> =
             items.into_iter().map(|metadata| metadata.namespace.unwrap_or_default()).gather();
         if namespaces.is_empty() {
             return Ok(true);

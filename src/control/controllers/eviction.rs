@@ -1,11 +1,11 @@
 //! Pods leave nodes with NoExecute taints: at once, or as long after as their tolerations allow.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{NODES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Subscription};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::taint::tolerates;
 use coracle_controller_runtime::{Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term};
 use futures::future::{BoxFuture, FutureExt};
@@ -102,7 +102,7 @@ struct TaintEviction {
     pods: Arc<Informer>,
     nodes: Arc<Informer>,
     /// Since when each pod has to go, by its key; with the uid.
-    planned: Mutex<OrdMap<Key, (Box<str>, Instant)>>,
+    planned: Mutex<BTreeMap<Key, (Box<str>, Instant)>>,
 }
 
 impl Reconcile for TaintEviction {

@@ -1,12 +1,12 @@
 //! Keeps one object that cannot be decoded, or one write that is refused, from ending a pass over many objects.
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coracle_apimachinery::client::{ApiError, Object, Resource};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::reading::Unreadable;
 use futures::future::{BoxFuture, join_all};
 use serde::de::DeserializeOwned;
@@ -45,7 +45,7 @@ pub struct PodWriter {
 impl PodWriter {
     /// Writes the pods of each namespace one by one, and all namespaces at once. The caller repeats it for those that are left.
     pub async fn each<'a>(&self, pods: &[&'a Arc<Object>], write: Write<'a, '_>) -> Written<'a> {
-        let mut namespaces: OrdMap<&str, Vec<&'a Arc<Object>>> = OrdMap::new();
+        let mut namespaces: BTreeMap<&str, Vec<&'a Arc<Object>>> = BTreeMap::new();
         for pod in pods {
             namespaces.entry(pod.key.namespace()).or_default().push(pod);
         }

@@ -1,11 +1,11 @@
 //! Deletion of namespaces: first the pods and HelmCharts, then everything else, then the namespace itself.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{NAMESPACES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Resource, Target, query_escape};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::{helm, scan};
 use coracle_controller_runtime::{
     Controller, Discovery, Next, Queue, Reconcile, ReconcileError, Served, Term, enqueue_self,
@@ -59,9 +59,9 @@ struct Namespaces {
 #[derive(Debug, Default)]
 pub struct Remaining {
     /// Number of objects by `plural.group`.
-    pub resources: OrdMap<String, usize>,
+    pub resources: BTreeMap<String, usize>,
     /// Number of objects by finalizer.
-    pub finalizers: OrdMap<String, usize>,
+    pub finalizers: BTreeMap<String, usize>,
     /// Why something could not be deleted.
     pub errors: Vec<String>,
     /// Groups that discovery could not list.
@@ -70,7 +70,7 @@ pub struct Remaining {
 
 /// The conditions that report what is left, with upstream's types, reasons and messages.
 pub fn conditions(present: &[NamespaceCondition], remaining: &Remaining, now: Timestamp) -> Vec<NamespaceCondition> {
-    let listed = |counts: &OrdMap<String, usize>, word: &str| {
+    let listed = |counts: &BTreeMap<String, usize>, word: &str| {
         let parts: Vec<String> =
             counts.iter().map(|(name, count)| format!("{name} {word} {count} resource instances")).collect();
         parts.join(", ")
@@ -323,8 +323,8 @@ mod tests {
         let then: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let now: Timestamp = "2026-01-01T00:01:00Z".parse().unwrap();
         let remaining = Remaining {
-            resources: OrdMap::from([("pods.".to_owned(), 2)]),
-            finalizers: OrdMap::from([("example.com/f".to_owned(), 1)]),
+            resources: BTreeMap::from([("pods.".to_owned(), 2)]),
+            finalizers: BTreeMap::from([("example.com/f".to_owned(), 1)]),
             ..Remaining::default()
         };
         let first = conditions(&[], &remaining, then);

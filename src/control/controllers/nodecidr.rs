@@ -1,13 +1,12 @@
 //! Every node gets a range of pod addresses out of the cluster's ranges.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use coracle_apimachinery::address::parse_range;
 use coracle_apimachinery::client::resource::NODES;
 use coracle_apimachinery::client::{Api, Informer, Key, Object, PatchKind, Subscription};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
 };
@@ -56,7 +55,7 @@ pub fn start(term: &Term, cluster: &[IpNet], services: &[IpNet], masks: NodeMask
 struct Assigned {
     masks: NodeMaskSizes,
     /// With their nodes, in the order of their addresses.
-    ranges: OrdSet<(IpNet, Key)>,
+    ranges: BTreeSet<(IpNet, Key)>,
     /// Chosen, and among `ranges` until the node has any or is gone: a write that failed may have taken effect.
     reserved: HashMap<Key, Vec<IpNet>>,
 }
@@ -229,7 +228,7 @@ mod tests {
     #[test]
     fn ranges_are_handed_out_in_order_without_overlap_until_none_is_left() {
         let cluster: IpNet = "10.42.0.0/22".parse().unwrap();
-        let mut used = OrdSet::from(["10.42.1.0/24".parse().unwrap(), "10.42.2.128/25".parse().unwrap()]);
+        let mut used = BTreeSet::from(["10.42.1.0/24".parse().unwrap(), "10.42.2.128/25".parse().unwrap()]);
         let mut got = Vec::new();
         while let Some(range) = first_free(cluster, NodeMaskSizes::default(), used.clone()) {
             used.insert(range);

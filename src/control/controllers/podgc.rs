@@ -1,13 +1,13 @@
 //! Pods that nobody will ever finish are removed: those of nodes that are gone, those deleted before they had a node, those
 //! leaving a node that is out of service, and the oldest of too many ended ones.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{NODES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Subscription};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term};
 use futures::future::{BoxFuture, FutureExt};
 use jiff::Timestamp;
@@ -77,7 +77,7 @@ fn enqueue_on_node_change(queue: &Arc<Queue>, pods: &Arc<Informer>, nodes: &Arc<
 
 /// The pods that have ended, by time of creation.
 #[derive(Default)]
-struct Ended(OrdSet<(i64, Key)>);
+struct Ended(BTreeSet<(i64, Key)>);
 
 impl Ended {
     fn apply(&mut self, delta: &Delta) {

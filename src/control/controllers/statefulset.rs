@@ -2,12 +2,11 @@
 
 mod claims;
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SETS};
 use coracle_apimachinery::client::{Api, Informer, Key, Object};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::{
@@ -106,7 +105,7 @@ pub enum Change {
 
 /// Plans one pass.
 pub fn plan(desired: &Desired, members: &[Member]) -> Vec<Change> {
-    let by_ordinal: OrdMap<i32, &Member> = members.iter().map(|member| (member.ordinal, member)).gather();
+    let by_ordinal: BTreeMap<i32, &Member> = members.iter().map(|member| (member.ordinal, member)).gather();
     let range = desired.start..desired.start.saturating_add(desired.replicas);
     let mut changes = Vec::new();
     for ordinal in range.clone() {
@@ -157,7 +156,7 @@ pub fn plan(desired: &Desired, members: &[Member]) -> Vec<Change> {
 }
 
 /// Takes pods of older revisions away, from the last to the partition, as many as may be missing.
-fn update(desired: &Desired, members: &OrdMap<i32, &Member>, range: std::ops::Range<i32>, changes: &mut Vec<Change>) {
+fn update(desired: &Desired, members: &BTreeMap<i32, &Member>, range: std::ops::Range<i32>, changes: &mut Vec<Change>) {
     let members = members.range(range).rev().map(|(_, member)| *member);
     let mut missing = members.clone().filter(|member| member.terminating || !member.available);
     let budget = usize::try_from(desired.max_unavailable).unwrap_or(0).saturating_sub(missing.clone().count());

@@ -1,8 +1,8 @@
 //! Decides which Secrets get a certificate by ACME, and explains each certificate that is not ready.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::time::from_epoch;
 use coracle_routes::self_signed::default_secret_name;
 use coracle_routes::table::{Name, Origin};
@@ -30,9 +30,9 @@ pub(crate) struct Situation<'a> {
     /// Whether a Secret's absence from `objects` means that it does not exist.
     pub is_known: &'a dyn Fn(&Name) -> bool,
     /// The members of the Secret with self-signed certificates.
-    pub self_signed: &'a OrdSet<String>,
+    pub self_signed: &'a BTreeSet<String>,
     pub issuers: &'a Issuers,
-    pub obstacles: &'a OrdMap<Name, Obstacle>,
+    pub obstacles: &'a BTreeMap<Name, Obstacle>,
     pub now: i64,
 }
 
@@ -45,11 +45,11 @@ pub(crate) struct Survey {
 }
 
 pub(crate) fn survey(situation: &Situation<'_>) -> Survey {
-    let mut by_secret = OrdMap::<&Name, Vec<&WantedCertificate>>::new();
+    let mut by_secret = BTreeMap::<&Name, Vec<&WantedCertificate>>::new();
     for wanted in situation.wanted.iter().filter(|wanted| (situation.is_known)(&wanted.secret)) {
         by_secret.entry(&wanted.secret).or_default().push(wanted);
     }
-    let (mut survey, mut names) = (Survey::default(), OrdMap::new());
+    let (mut survey, mut names) = (Survey::default(), BTreeMap::new());
     for (name, users) in by_secret {
         let secret = situation.objects.get(Kind::Secret, name);
         let leaf = secret.and_then(|it| Leaf::parse(&records::member(it, "tls.crt")?));
@@ -108,7 +108,7 @@ fn may_order(user: &WantedCertificate) -> bool {
 
 /// The hosts that can be ordered, sorted, and the first of `users` that has any.
 fn possible<'a>(users: &[&'a WantedCertificate], acme: &AcmeSettings) -> (Vec<String>, Option<&'a WantedCertificate>) {
-    let (mut hosts, mut first) = (OrdSet::new(), None);
+    let (mut hosts, mut first) = (BTreeSet::new(), None);
     for user in users.iter().filter(|user| may_order(user)) {
         hosts.extend(user.hosts.iter().filter(|host| why_impossible(host, user, acme).is_none()).cloned());
         first = first.or((!hosts.is_empty()).then_some(*user));
@@ -135,10 +135,10 @@ fn ignored_options(user: &WantedCertificate, acme: &AcmeSettings) -> Option<Noti
 }
 
 /// The entries with hosts that clients will refuse. `names` are the DNS names in the certificate of each Secret.
-fn mismatches(wanted: &[WantedCertificate], names: &OrdMap<&Name, Vec<String>>) -> Vec<Notice> {
+fn mismatches(wanted: &[WantedCertificate], names: &BTreeMap<&Name, Vec<String>>) -> Vec<Notice> {
     let entries = || wanted.iter().filter_map(|user| Some((user, names.get(&user.secret)?)));
     // A host can have several certificates, of which one must fit.
-    let mut covered = OrdSet::new();
+    let mut covered = BTreeSet::new();
     for (user, names) in entries() {
         let fitting = user.hosts.iter().filter(|host| names.iter().any(|name| covers(name, host, user.owner.kind)));
         covered.extend(fitting.map(|host| (&user.owner, host)));
@@ -319,9 +319,9 @@ mod tests {
             objects: &objects,
             wanted,
             is_known: &|_| true,
-            self_signed: &OrdSet::from(["a.test".to_owned()]),
+            self_signed: &BTreeSet::from(["a.test".to_owned()]),
             issuers: &crate::acme::resolvers::issuers(&objects, acme.as_ref()),
-            obstacles: &OrdMap::new(),
+            obstacles: &BTreeMap::new(),
             now,
         });
         let hosts = survey.needs.iter().map(|need| need.hosts.join(",")).collect();

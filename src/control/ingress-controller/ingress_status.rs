@@ -2,9 +2,9 @@
 //!
 //! A status has no author, so an annotation repeats what we wrote. By it we clear only our own addresses, and notice another writer.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::json::{items, text, text_at};
 use coracle_routes::ADDRESSES_ANNOTATION;
 use serde_json::{Value, json};
@@ -25,7 +25,7 @@ pub(crate) enum Step {
 
 /// When another writer's status was first seen, and the version at which we replaced it; by uid and generation.
 #[derive(Default)]
-pub(crate) struct Takeovers(OrdMap<(String, i64), (i64, Option<String>)>);
+pub(crate) struct Takeovers(BTreeMap<(String, i64), (i64, Option<String>)>);
 
 impl Takeovers {
     pub(crate) fn is_empty(&self) -> bool {

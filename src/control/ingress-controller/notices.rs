@@ -1,8 +1,9 @@
 //! Events about routes, and the list of problems that `coracle status` shows on every server.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_apimachinery::client::resource::CONFIG_MAPS;
 use coracle_apimachinery::client::{ApiError, Client};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::json::text_at;
 use coracle_common::findings::{self, Code, Finding, Reference};
 use coracle_controller_runtime::{EventType, Events};
@@ -86,8 +87,8 @@ struct Entry {
 /// The present notices, and what has been published of them.
 #[derive(Default)]
 pub(crate) struct Notices {
-    entries: OrdMap<(Topic, Origin), Entry>,
-    stale: OrdSet<(Topic, Origin)>,
+    entries: BTreeMap<(Topic, Origin), Entry>,
+    stale: BTreeSet<(Topic, Origin)>,
     /// No event was recorded earlier.
     oldest: Option<i64>,
     is_list_current: bool,
@@ -284,7 +285,7 @@ fn code(reason: &str) -> Code {
 }
 
 fn findings<'a>(notices: impl IntoIterator<Item = &'a Notice>) -> Vec<Finding> {
-    let (mut findings, mut more, mut counts) = (Vec::new(), 0, OrdMap::<&str, usize>::new());
+    let (mut findings, mut more, mut counts) = (Vec::new(), 0, BTreeMap::<&str, usize>::new());
     for notice in notices.into_iter().filter(|it| it.severity != Severity::Ignored) {
         let count = counts.entry(&notice.origin.name.namespace).or_default();
         *count += 1;

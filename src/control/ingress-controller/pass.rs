@@ -1,12 +1,12 @@
 //! The loop. Each pass compiles what has changed, and publishes what follows from it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
 use coracle_apimachinery::client::{ApiError, Backoff, Client, Informer, Key};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::Events;
@@ -52,11 +52,11 @@ struct Pass<'a> {
     backlog: Backlog,
     writer: PassWriter,
     entrances: Entrances,
-    takeovers: OrdMap<Name, Takeovers>,
+    takeovers: BTreeMap<Name, Takeovers>,
     surveys: Surveys,
     notices: Notices,
     view: watch::Sender<View>,
-    obstacles: watch::Receiver<OrdMap<Name, Obstacle>>,
+    obstacles: watch::Receiver<BTreeMap<Name, Obstacle>>,
 }
 
 /// What may differ from its stored state. An entry stays until its write succeeds.
@@ -67,7 +67,7 @@ struct Backlog {
     owners_due: Option<Instant>,
     self_signed: bool,
     gateway_services: bool,
-    statuses: OrdSet<Origin>,
+    statuses: BTreeSet<Origin>,
 }
 
 /// The addresses that statuses show.
@@ -120,7 +120,7 @@ impl Outcome {
 
 /// Runs until it is dropped.
 pub(crate) async fn run(settings: Settings, client: Client, events: Events, nodes: Arc<Informer>) {
-    let ((view, viewed), (blocked, obstacles)) = (watch::channel(View::default()), watch::channel(OrdMap::new()));
+    let ((view, viewed), (blocked, obstacles)) = (watch::channel(View::default()), watch::channel(BTreeMap::new()));
     let pass = Pass {
         settings: &settings,
         client: &client,
@@ -138,7 +138,7 @@ pub(crate) async fn run(settings: Settings, client: Client, events: Events, node
         backlog: Backlog { gateway_services: true, ..Backlog::default() },
         writer: PassWriter::default(),
         entrances: Entrances::default(),
-        takeovers: OrdMap::new(),
+        takeovers: BTreeMap::new(),
         surveys: Surveys::default(),
         notices: Notices::default(),
         view,
@@ -270,7 +270,7 @@ impl Pass<'_> {
     /// Compiles the changes, and adds their consequences to the backlog. Returns the needs for certificates if they have changed.
     fn compile(&mut self) -> Option<Vec<Need>> {
         let Batch { content, touched } = self.source.take_batch();
-        let content = if self.settings.is_enabled { content } else { OrdSet::new() };
+        let content = if self.settings.is_enabled { content } else { BTreeSet::new() };
         let changes = self.compiler.update(self.source.objects_mut(), &content, &mut drop);
         for origin in &changes.reports {
             self.notices.set(origin, Topic::Compilation, problems(self.source.objects(), &self.compiler, origin));
@@ -303,7 +303,7 @@ impl Pass<'_> {
     }
 
     /// Adds the ports that only redirect or serve metrics, and writes the Services. Returns why one of Traefik's chart is invalid.
-    async fn publish_ports(&mut self, ports: &mut OrdSet<u16>, outcome: &mut Outcome) -> String {
+    async fn publish_ports(&mut self, ports: &mut BTreeSet<u16>, outcome: &mut Outcome) -> String {
         let objects = self.source.objects();
         let entries = objects.cluster().all_entry_points.iter().filter(|_| !objects.cluster().has_traefik);
         ports.extend(entries.filter(|entry| entry.redirection.is_some()).map(|entry| entry.port));
@@ -340,7 +340,7 @@ impl Pass<'_> {
     }
 
     /// Where clients reach all of `ports`.
-    fn addresses(&self, ports: &OrdSet<u16>) -> Vec<IpAddr> {
+    fn addresses(&self, ports: &BTreeSet<u16>) -> Vec<IpAddr> {
         let mut addresses = report::addresses(&self.nodes, ports);
         let mut pooled = ports.first().map(|port| traefik::addresses(self.source.objects(), *port)).unwrap_or_default();
         if pooled.is_empty() {
@@ -402,9 +402,9 @@ impl Pass<'_> {
     }
 
     /// Adds the statuses whose addresses have changed to the backlog.
-    fn find_entrances(&mut self, ports: &OrdSet<u16>) {
+    fn find_entrances(&mut self, ports: &BTreeSet<u16>) {
         let decided = report::ports(&self.nodes, ports);
-        let open: OrdSet<u16> = decided.iter().filter(|(_, state)| state.is_ok()).map(|(port, _)| *port).gather();
+        let open: BTreeSet<u16> = decided.iter().filter(|(_, state)| state.is_ok()).map(|(port, _)| *port).gather();
         let among_open =
             |ports: &[u16]| self.addresses(&ports.iter().copied().filter(|it| open.contains(it)).collect());
         let secure = if open.contains(&HTTPS_PORT) { among_open(&[HTTP_PORT, HTTPS_PORT]) } else { Vec::new() };

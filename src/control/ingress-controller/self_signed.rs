@@ -1,7 +1,8 @@
 //! Creates the certificates that [`coracle_routes::self_signed`] serves.
 
+use std::collections::BTreeSet;
+
 use base64::prelude::{BASE64_STANDARD, Engine};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Order;
 use coracle_routes::self_signed::{FALLBACK, KEY};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
@@ -13,7 +14,7 @@ use crate::records::member;
 const MAX_HOSTS: usize = 500;
 
 /// The data of the Secret with these `members`. Certificates that `stored` has are kept, since clients may have accepted them.
-pub(crate) fn data(stored: Option<&Value>, members: &OrdSet<String>) -> Result<Option<Value>, rcgen::Error> {
+pub(crate) fn data(stored: Option<&Value>, members: &BTreeSet<String>) -> Result<Option<Value>, rcgen::Error> {
     if members.is_empty() {
         return Ok(None);
     }

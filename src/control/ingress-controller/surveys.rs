@@ -1,6 +1,7 @@
 //! Keeps the results of [`certificates::survey`], and repeats it only for the Secrets that a change concerns.
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_ingress_state::Source;
 use coracle_routes::table::{Name, Origin};
 use coracle_routes::{Changes, Compiler, Id, Kind, WantedCertificate};
@@ -14,15 +15,15 @@ use crate::{AcmeSettings, now};
 /// The certificates that routes want.
 #[derive(Default)]
 pub(crate) struct Surveys {
-    wanted: OrdMap<Origin, Vec<WantedCertificate>>,
+    wanted: BTreeMap<Origin, Vec<WantedCertificate>>,
     /// Pairs of a Secret and a route that names it.
-    users: OrdSet<(Name, Option<Origin>)>,
+    users: BTreeSet<(Name, Option<Origin>)>,
     /// Pairs of a member of the self-signed Secret and a route that wants a certificate for its host.
-    hosts: OrdSet<(String, Option<Origin>)>,
-    needs: OrdMap<Name, Need>,
-    obstacles: OrdMap<Name, Obstacle>,
+    hosts: BTreeSet<(String, Option<Origin>)>,
+    needs: BTreeMap<Name, Need>,
+    obstacles: BTreeMap<Name, Obstacle>,
     issuers: Issuers,
-    stale: OrdSet<Name>,
+    stale: BTreeSet<Name>,
     surveyed_at: i64,
     /// No certificate expires earlier.
     pub next_expiry: Option<i64>,
@@ -39,7 +40,7 @@ impl Surveys {
         &mut self,
         compiler: &Compiler,
         changes: &Changes,
-        touched: &OrdSet<Origin>,
+        touched: &BTreeSet<Origin>,
         notices: &mut Notices,
     ) {
         self.stale.extend(touched.iter().filter(|it| it.kind == Kind::Secret).map(|it| it.name.clone()));
@@ -70,9 +71,9 @@ impl Surveys {
     pub(crate) fn run(
         &mut self,
         source: &mut Source,
-        self_signed: &OrdSet<String>,
+        self_signed: &BTreeSet<String>,
         acme: Option<&AcmeSettings>,
-        obstacles: &OrdMap<Name, Obstacle>,
+        obstacles: &BTreeMap<Name, Obstacle>,
         notices: &mut Notices,
     ) -> Option<Vec<Need>> {
         let (now, known) = (now(), std::mem::replace(&mut self.obstacles, obstacles.clone()));
@@ -89,7 +90,7 @@ impl Surveys {
         let mut has_other_needs = false;
         while let Some(secret) = self.stale.pop_first() {
             let (secrets, routes) = self.connected(secret);
-            let (objects, mut by_age) = (source.objects(), OrdMap::<&Id, &Vec<WantedCertificate>>::new());
+            let (objects, mut by_age) = (source.objects(), BTreeMap::<&Id, &Vec<WantedCertificate>>::new());
             by_age.extend(routes.iter().filter_map(|route| Some((objects.id(route)?, self.wanted.get(route)?))));
             let wanted: Vec<WantedCertificate> = by_age.into_values().flatten().cloned().collect();
             let is_known = &|name: &Name| source.is_known(Kind::Secret, name);
@@ -109,7 +110,7 @@ impl Surveys {
             let old: Vec<Need> = secrets.iter().filter_map(|secret| self.needs.remove(secret)).collect();
             has_other_needs |= old != survey.needs;
             self.needs.extend(survey.needs.into_iter().map(|need| (need.secret.clone(), need)));
-            let mut found = OrdMap::<Origin, Vec<Notice>>::new();
+            let mut found = BTreeMap::<Origin, Vec<Notice>>::new();
             survey.notices.into_iter().for_each(|notice| found.entry(notice.origin.clone()).or_default().push(notice));
             routes
                 .iter()
@@ -119,8 +120,8 @@ impl Surveys {
     }
 
     /// A survey needs all users of a Secret, and all Secrets of those users.
-    fn connected(&self, secret: Name) -> (OrdSet<Name>, OrdSet<Origin>) {
-        let (mut secrets, mut routes, mut next) = (OrdSet::new(), OrdSet::new(), vec![secret]);
+    fn connected(&self, secret: Name) -> (BTreeSet<Name>, BTreeSet<Origin>) {
+        let (mut secrets, mut routes, mut next) = (BTreeSet::new(), BTreeSet::new(), vec![secret]);
         while let Some(secret) = next.pop() {
             if !secrets.insert(secret.clone()) {
                 continue;
@@ -137,7 +138,10 @@ fn members(wanted: &WantedCertificate) -> impl Iterator<Item = (String, Option<O
     wanted.hosts.iter().map(|host| (host.replacen('*', "_", 1), Some(wanted.owner.clone())))
 }
 
-fn paired<'a, K: Clone + Ord>(pairs: &'a OrdSet<(K, Option<Origin>)>, key: &'a K) -> impl Iterator<Item = &'a Origin> {
+fn paired<'a, K: Clone + Ord>(
+    pairs: &'a BTreeSet<(K, Option<Origin>)>,
+    key: &'a K,
+) -> impl Iterator<Item = &'a Origin> {
     pairs
         .range((key.clone(), None)..)
         .take_while(move |(other, _)| other == key)

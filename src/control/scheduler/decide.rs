@@ -1,10 +1,9 @@
 //! Where a pod goes, or why it goes nowhere.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdMap;
 use rand::RngExt;
 
 use super::devices::{self, Attempt, Release, Unallocatable};
@@ -85,7 +84,7 @@ pub fn decide(world: &ClusterSnapshot, nominations: &Nominations, pod: &PodInfo,
     {
         return Decision::Bind(node.name.clone());
     }
-    let mut rejections: OrdMap<Box<str>, Rejection> = OrdMap::new();
+    let mut rejections: BTreeMap<Box<str>, Rejection> = BTreeMap::new();
     let mut feasible: Vec<&Node> = Vec::new();
     for node in world.nodes_after(last_node) {
         match check_with_nominated(world, &state, nominations, pod, node) {
@@ -147,7 +146,7 @@ fn unschedulable(
     nominations: &Nominations,
     pod: &PodInfo,
     state: &PodState,
-    rejections: &OrdMap<Box<str>, Rejection>,
+    rejections: &BTreeMap<Box<str>, Rejection>,
 ) -> Decision {
     let all = world.nodes().count();
     let mut plugins: HashSet<Plugin> = rejections.values().map(|rejection| rejection.plugin).collect();
@@ -180,7 +179,7 @@ fn unschedulable(
 
 /// `0/3 nodes are available: 1 Insufficient cpu, 2 Too many pods.`
 pub fn fit_message<'a>(all: usize, reasons: impl Iterator<Item = &'a str>) -> String {
-    let mut counts: OrdMap<&str, usize> = OrdMap::new();
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for reason in reasons {
         *counts.entry(reason).or_default() += 1;
     }

@@ -1,6 +1,7 @@
 //! What one pod may cost the scheduler, which compares each of its terms with every pod or node while all other pods wait.
 
-use coracle_apimachinery::collections::OrdSet;
+use std::collections::BTreeSet;
+
 use coracle_apimachinery::ordering::Gather;
 use k8s_openapi::api::core::v1::PodSpec;
 
@@ -39,7 +40,7 @@ pub fn exceeded(spec: &PodSpec) -> Option<String> {
     }
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let requests = containers.filter_map(|container| container.resources.as_ref()?.requests.as_ref());
-    let extended: OrdSet<&String> = requests.flat_map(|list| list.keys()).filter(|name| is_providable(name)).gather();
+    let extended: BTreeSet<&String> = requests.flat_map(|list| list.keys()).filter(|name| is_providable(name)).gather();
     let sizes = [
         ("terms of pod affinity and topology spread", pod_terms, POD_TERMS),
         ("terms of node affinity", node_terms, NODE_TERMS),

@@ -1,11 +1,11 @@
 //! A pod as the scheduler sees it: read once, small, shared.
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use coracle_apimachinery::budget::Lazy;
 use coracle_apimachinery::client::{Key, Object};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::device_claim::{self, PodClaim};
 use coracle_apimachinery::failover::Handover;
 use coracle_apimachinery::intern::Interned;
@@ -31,7 +31,7 @@ pub struct Resources {
     /// Bytes.
     pub ephemeral_storage: i64,
     /// Extended resources and huge pages.
-    pub scalars: OrdMap<Box<str>, i64>,
+    pub scalars: BTreeMap<Box<str>, i64>,
 }
 
 impl Resources {

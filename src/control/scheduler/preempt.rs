@@ -1,9 +1,9 @@
 //! Which pods of lower priority go so that a pod fits, and from which node.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Order;
 
 use super::decide::{Nominations, check_with_nominated, fit_message};
@@ -22,7 +22,7 @@ pub struct Preemption {
 }
 
 /// Whether preempted pods are still leaving the node that the pod was promised.
-pub fn awaits_victims(world: &ClusterSnapshot, pod: &PodInfo, rejections: &OrdMap<Box<str>, Rejection>) -> bool {
+pub fn awaits_victims(world: &ClusterSnapshot, pod: &PodInfo, rejections: &BTreeMap<Box<str>, Rejection>) -> bool {
     let Some(node) = pod.nominated.as_deref().and_then(|name| world.node(name)) else { return false };
     let unresolvable = rejections.get(&node.name).is_some_and(|rejection| rejection.unresolvable);
     let leaving = |other: &Arc<PodInfo>| other.priority < pod.priority && other.deleting && other.preempted;
@@ -35,7 +35,7 @@ pub fn plan(
     nominations: &Nominations,
     pod: &PodInfo,
     state: &PodState,
-    rejections: &OrdMap<Box<str>, Rejection>,
+    rejections: &BTreeMap<Box<str>, Rejection>,
 ) -> Result<Preemption, String> {
     if pod.template.never_preempts {
         return Err("not eligible due to preemptionPolicy=Never.".to_owned());

@@ -1,12 +1,11 @@
 //! Pods that wait for a node: ready to be tried, waiting out a backoff, or waiting for the cluster to change.
 
 use std::cmp::Reverse;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Key;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::memory::Shrink;
 use tokio::time::Instant;
 
@@ -116,11 +115,11 @@ pub struct SchedulingQueue {
 /// The uids of the entries by their state.
 #[derive(Default)]
 struct Order {
-    active: OrdMap<Rank, Box<str>>,
+    active: BTreeMap<Rank, Box<str>>,
     /// All that wait for a time, by that time and their arrival.
-    due: OrdMap<(Instant, u64), Box<str>>,
+    due: BTreeMap<(Instant, u64), Box<str>>,
     /// Those of them in a backoff that is skippable.
-    skippable: OrdMap<(Instant, u64), Box<str>>,
+    skippable: BTreeMap<(Instant, u64), Box<str>>,
     /// The unschedulable ones by who rejected them, and their number.
     rejected: HashMap<Option<Plugin>, HashSet<Box<str>>>,
     unschedulable: usize,

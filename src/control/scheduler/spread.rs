@@ -1,9 +1,8 @@
 //! Pods spread evenly over domains (upstream's PodTopologySpread).
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::selector::Labels;
 use coracle_apimachinery::taint::{SCHEDULING, find_untolerated};
 
@@ -120,7 +119,7 @@ pub fn crowding(world: &ClusterSnapshot, pod: &PodInfo, nodes: &[&Node]) -> Opti
 
 /// For each node the pods of a controller on its host, plus those in its zone. Nearly every pod needs this for hundreds of nodes.
 fn replicas_nearby(world: &ClusterSnapshot, owner: &str, nodes: &[&Node]) -> Vec<i64> {
-    let mut by_domain: OrdMap<u64, i64> = OrdMap::new();
+    let mut by_domain: BTreeMap<u64, i64> = BTreeMap::new();
     for (node, count) in world.replicas_of(owner) {
         node.default_domains.iter().flatten().for_each(|domain| *by_domain.entry(*domain).or_default() += count);
     }

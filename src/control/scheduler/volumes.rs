@@ -1,7 +1,8 @@
 //! Whether a pod's volumes can be used on a node (upstream's VolumeBinding and VolumeRestrictions).
 
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::client::Key;
-use coracle_apimachinery::collections::OrdMap;
 
 use super::filter::{Plugin, Rejection};
 use super::pod_info::PodInfo;
@@ -95,7 +96,7 @@ fn suits(volume: &Volume, key: &Key, claim: &Claim) -> bool {
 }
 
 /// Bytes that claims request and that are offered to them, by class.
-type Demand<'a> = OrdMap<&'a str, (i128, i128)>;
+type Demand<'a> = BTreeMap<&'a str, (i128, i128)>;
 
 /// For each node, the percentage of its storage that the pod's unbound claims leave free (upstream's StorageCapacityScoring):
 /// of the existing volumes that they would get, or else of the capacity that provisioners publish.

@@ -3,13 +3,12 @@
 //! One task owns it and is the only one that changes it.
 
 use std::borrow::Borrow;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{Hash, Hasher};
 use std::ops::Bound;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::Key;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::intern::Interned;
 use coracle_apimachinery::memory::Shrink;
 use coracle_apimachinery::node_features::Kubelet;
@@ -210,7 +209,7 @@ impl Eq for ByUid {}
 /// The cluster, with the indexes that keep the cost of placing an ordinary pod independent of the number of pods.
 #[derive(Default)]
 pub struct ClusterSnapshot {
-    nodes: OrdMap<Box<str>, Node>,
+    nodes: BTreeMap<Box<str>, Node>,
     /// How many of `nodes` exist; the others only hold pods.
     node_count: usize,
     /// How many nodes have each image.
@@ -236,7 +235,7 @@ pub struct ClusterSnapshot {
     /// What dynamic resource allocation hands out.
     pub devices: Inventory,
     /// Disruption budgets by key.
-    pub budgets: OrdMap<Key, Budget>,
+    pub budgets: BTreeMap<Key, Budget>,
 }
 
 impl ClusterSnapshot {

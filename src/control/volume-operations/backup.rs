@@ -4,10 +4,10 @@
 //! snapshot is tagged as consistent only afterwards, when the node has confirmed that its source did not change.
 //! A partial copy has the parts that have rested since the previous backup mounted, so restic reads those in place.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::redact::mark;
 use coracle_apimachinery::volume::LIVE_PREFIX;
@@ -91,7 +91,7 @@ impl Run {
         if named.is_empty() {
             all.extend(self.cluster.all_volumes().filter(Volume::is_wanted).map(|volume| volume.claim));
         }
-        let mut namespaces = OrdMap::<String, OrdSet<Claim>>::new();
+        let mut namespaces = BTreeMap::<String, BTreeSet<Claim>>::new();
         for claim in all {
             namespaces.entry(claim.namespace.clone()).or_default().insert(claim);
         }
@@ -111,11 +111,11 @@ impl Run {
         if failures.is_empty() { Ok(()) } else { Err(Refusal::Groups(failures).into()) }
     }
 
-    async fn back_up_namespace(&self, named: &OrdSet<Claim>, may_init: bool) -> Failures {
+    async fn back_up_namespace(&self, named: &BTreeSet<Claim>, may_init: bool) -> Failures {
         // A batch ends where the node changes.
         let node_of = |claim: &Claim| self.cluster.volume(claim).ok().map(|volume| volume.site.node);
-        let by_node: OrdSet<_> = named.iter().map(|claim| (node_of(claim), claim.clone())).gather();
-        let mut done = OrdSet::new();
+        let by_node: BTreeSet<_> = named.iter().map(|claim| (node_of(claim), claim.clone())).gather();
+        let mut done = BTreeSet::new();
         let mut batch = Batch::new(self, may_init);
         for (_, first) in by_node {
             if done.contains(&first) {

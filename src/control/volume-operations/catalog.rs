@@ -2,7 +2,8 @@
 //!
 //! One snapshot has the claims that share pods: the host is their namespace, and each is a path below `/volumes`.
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_apimachinery::ordering::Order;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
@@ -124,7 +125,7 @@ pub(crate) fn tags(backups: &[Backup], is_of_copy: bool) -> Vec<String> {
 /// The backups in restic's listing, oldest first.
 pub(crate) fn parse(listing: &str) -> Result<Vec<Backup>, serde_json::Error> {
     let snapshots: Vec<Snapshot> = coracle_apimachinery::json::from_slice(listing.as_bytes())?;
-    let mut confirmations = OrdMap::<&str, &str>::new();
+    let mut confirmations = BTreeMap::<&str, &str>::new();
     for snapshot in &snapshots {
         let confirmed = snapshot.tags.iter().flatten().find_map(|tag| tag.strip_prefix(CONFIRMS));
         confirmations.extend(confirmed.map(|id| (id, snapshot.id.as_str())));
@@ -265,7 +266,7 @@ pub(crate) fn expired(
     now: Timestamp,
     zone: &TimeZone,
 ) -> Vec<String> {
-    let (mut series, mut kept) = (OrdMap::<&Origin, Vec<&Backup>>::new(), OrdSet::new());
+    let (mut series, mut kept) = (BTreeMap::<&Origin, Vec<&Backup>>::new(), BTreeSet::new());
     for backup in all.iter().rev() {
         if backup.origin.cluster == cluster && backup.time.duration_since(now) < SKEW_MAX {
             series.entry(&backup.origin).or_default().push(backup);
@@ -294,8 +295,8 @@ pub(crate) fn expired(
 /// Earlier releases do not know [`CONFIRMS`]. Returns the IDs of this `cluster`'s snapshots that need [`CONSISTENT`] instead,
 /// and those of the confirmations that are spent once they have it.
 pub(crate) fn confirmed(all: &[Backup], cluster: &str, expired: &[String]) -> (Vec<String>, Vec<String>) {
-    let mut to_tag = OrdSet::new();
-    let mut spent = OrdSet::new();
+    let mut to_tag = BTreeSet::new();
+    let mut spent = BTreeSet::new();
     for backup in all.iter().filter(|backup| backup.origin.cluster == cluster) {
         let Some(confirmation) = &backup.confirmation else { continue };
         spent.insert(confirmation.clone());

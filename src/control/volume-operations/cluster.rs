@@ -1,5 +1,6 @@
 //! What all operations of a term share: the caches, the state of the repository, and who works on which claim.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::error::optional;
@@ -7,7 +8,6 @@ use coracle_apimachinery::client::resource::{
     CONFIG_MAPS, JOBS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES,
 };
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Resource};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::conditions;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::reading::Unreadable;
@@ -72,7 +72,7 @@ pub(crate) struct Cluster {
     /// Metadata only.
     pub config_maps: Arc<Informer>,
     /// The Jobs that an operation is waiting for.
-    pub active_jobs: Mutex<OrdSet<String>>,
+    pub active_jobs: Mutex<BTreeSet<String>>,
     /// Held while the Secret or the state is changed.
     pub writing: tokio::sync::Mutex<()>,
     /// Restores take no lock in the repository, so they share this one with pruning.
@@ -82,9 +82,9 @@ pub(crate) struct Cluster {
     namespaces: Arc<Informer>,
     events: Events,
     /// The operation that works on each claim.
-    busy: Mutex<OrdMap<Claim, String>>,
+    busy: Mutex<BTreeMap<Claim, String>>,
     /// The reserved claims whose release would let a waiting operation begin.
-    contested: Mutex<OrdSet<Claim>>,
+    contested: Mutex<BTreeSet<Claim>>,
 }
 
 /// While it lives, no other operation works on its claims.
@@ -330,7 +330,7 @@ impl Drop for Reservation<'_> {
 
 /// The reserved ones of the `claims`, if one operation has them all. Otherwise a backup would release its claims in vain, take
 /// them again, and repeat its survey for as long as the other operation runs.
-fn sole_obstacle(busy: &OrdMap<Claim, String>, claims: &[Claim]) -> Vec<Claim> {
+fn sole_obstacle(busy: &BTreeMap<Claim, String>, claims: &[Claim]) -> Vec<Claim> {
     let mut operations = claims.iter().filter_map(|claim| busy.get(claim));
     let first = operations.next();
     if operations.any(|other| Some(other) != first) {
@@ -381,7 +381,7 @@ mod tests {
     fn claims_are_contested_only_if_their_release_lets_the_waiting_operation_begin() {
         let group = ["data", "log", "cache"].map(|name| Claim { namespace: "shop".into(), name: name.into() });
         let contested = |operations: [&str; 2]| {
-            let busy: OrdMap<_, _> = group.iter().cloned().zip(operations.map(str::to_owned)).collect();
+            let busy: BTreeMap<_, _> = group.iter().cloned().zip(operations.map(str::to_owned)).collect();
             sole_obstacle(&busy, &group)
         };
         assert_eq!(contested(["backup-1", "backup-1"]), group[..2].to_vec());

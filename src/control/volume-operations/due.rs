@@ -1,10 +1,9 @@
 //! The operations that the cluster creates by itself: scheduled backups, maintenance, and the filling of new claims.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
 
 use coracle_apimachinery::clock;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Order as _;
 use coracle_apimachinery::volume::BACKUP_SOURCE;
 use coracle_tasks::fair::Owner;
@@ -75,11 +74,11 @@ impl Cluster {
         #[derive(Default)]
         struct Namespace {
             served: Option<Timestamp>,
-            due: OrdSet<(Timestamp, Claim)>,
+            due: BTreeSet<(Timestamp, Claim)>,
         }
         let now = Timestamp::now();
         let mut delay = SCAN_INTERVAL;
-        let mut namespaces = OrdMap::<String, Namespace>::new();
+        let mut namespaces = BTreeMap::<String, Namespace>::new();
         for volume in self.all_volumes() {
             let namespace = namespaces.entry(volume.claim.namespace.clone()).or_default();
             namespace.served = namespace.served.max(volume.status().attempted);
@@ -132,9 +131,9 @@ impl Cluster {
         };
         let mut waiting: Vec<_> = self.claims.read().iter().filter(is_candidate).cloned().collect();
         waiting.retain(|claim| claim.decode::<PersistentVolumeClaim>().is_ok_and(|claim| self.awaits_backup(&claim)));
-        let uids = OrdSet::from_iter(waiting.iter().map(|claim| &*claim.uid));
+        let uids = BTreeSet::from_iter(waiting.iter().map(|claim| &*claim.uid));
         turns.0.retain(|uid, _| uids.contains(uid.as_str()));
-        let namespaces = OrdSet::from_iter(waiting.iter().map(|claim| claim.key.namespace()));
+        let namespaces = BTreeSet::from_iter(waiting.iter().map(|claim| claim.key.namespace()));
         for namespace in namespaces {
             if self.turns.obstruction.lock().pauses(namespace) {
                 continue;

@@ -3,10 +3,10 @@
 //! With an ordinary lock, all backups would queue behind a maintenance that waits for one huge upload. Here they pass it, until
 //! their namespace has used its allowance. So the maintenance is not starved either.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -25,9 +25,9 @@ pub(crate) struct Exclusion(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     /// The number of each namespace's guards, and since when it has had any, or since when a maintenance waits for them.
-    writers: OrdMap<String, (usize, Instant)>,
+    writers: BTreeMap<String, (usize, Instant)>,
     /// The time that each namespace has used since a maintenance began to wait. That runs once there are no writers.
-    maintenance: Option<OrdMap<String, Duration>>,
+    maintenance: Option<BTreeMap<String, Duration>>,
 }
 
 /// While it lives, no maintenance runs.
@@ -41,7 +41,7 @@ pub(crate) struct Maintaining(Exclusion);
 pub(crate) struct Obstruction {
     yields: u32,
     last: Option<Instant>,
-    paused: OrdSet<String>,
+    paused: BTreeSet<String>,
 }
 
 impl Obstruction {
@@ -77,7 +77,7 @@ impl Exclusion {
     pub async fn maintain(&self) -> Maintaining {
         {
             let mut state = self.0.lock();
-            state.maintenance = Some(OrdMap::new());
+            state.maintenance = Some(BTreeMap::new());
             state.writers.values_mut().for_each(|(_, since)| *since = Instant::now());
         }
         let guard = Maintaining(self.clone());

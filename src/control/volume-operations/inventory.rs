@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, HashMap};
 
 use coracle_apimachinery::client::Resource;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::reading::Item;
 use coracle_controllers::local_path::Site;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
@@ -34,7 +33,7 @@ pub struct Records {
 }
 
 /// Whether each ready node takes new pods, by name.
-pub type ReadyNodes = OrdMap<String, bool>;
+pub type ReadyNodes = BTreeMap<String, bool>;
 
 /// Reads the records.
 pub fn records<E>(scan: Scan<'_, E>) -> Result<Records, E> {

@@ -1,10 +1,10 @@
 //! Checks the repository, and removes what the retention does not keep.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coracle_apimachinery::clock;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use futures::FutureExt;
 use jiff::tz::TimeZone;
@@ -210,7 +210,7 @@ impl Run {
     async fn prune(&self, node: &str, all: &[Backup]) -> Outcome {
         let cluster = &self.cluster;
         let own = cluster.namespace_uid("kube-system")?;
-        let existing: OrdSet<_> = cluster.claims.read().iter().map(|claim| claim.uid.clone()).gather();
+        let existing: BTreeSet<_> = cluster.claims.read().iter().map(|claim| claim.uid.clone()).gather();
         let exists = |uid: &str| existing.contains(uid);
         let expired =
             catalog::expired(all, &own, cluster.settings.retention, &exists, Timestamp::now(), &TimeZone::system());
@@ -242,7 +242,7 @@ impl Run {
         }
         let newest = self.list(node, &["--latest=1".to_owned()]).await?.into_iter().flatten();
         let (mut all, mut failure) = (Vec::new(), None);
-        for namespace in newest.map(|backup| backup.claim.namespace).gather::<OrdSet<_>>() {
+        for namespace in newest.map(|backup| backup.claim.namespace).gather::<BTreeSet<_>>() {
             match self.list(node, &[format!("--host={namespace}")]).await {
                 Ok(own) => all.extend(own.into_iter().flatten()),
                 Err(error) => failure = Some(error),

@@ -86,7 +86,7 @@ impl Cluster {
     /// Of the nodes that respond and admit the pods of the claims, that with the fewest volumes.
     pub async fn choose_node(&self, claims: &[Claim], except: &str) -> Outcome<Option<String>> {
         let mut placement = Box::pin(self.placement(claims)).await?;
-        let mut counts = coracle_apimachinery::collections::OrdMap::<String, usize>::new();
+        let mut counts = std::collections::BTreeMap::<String, usize>::new();
         for volume in self.all_volumes() {
             *counts.entry(volume.site.node).or_default() += 1;
         }

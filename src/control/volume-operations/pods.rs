@@ -1,11 +1,11 @@
 //! The pods of claims: which claims they tie together, and stopping them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{JOBS, PODS, REPLICA_SETS, STATEFUL_SETS};
 use coracle_apimachinery::client::{Key, Object};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::volume::claim_names;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
@@ -95,7 +95,7 @@ impl Cluster {
     /// The volume of the claim and those on its node that share a pod with it, directly or through others, in the order of their names.
     pub fn group(&self, claim: &Claim, tie: Tie, is_member: &dyn Fn(&Volume) -> bool) -> Outcome<Vec<Volume>> {
         let first = self.volume(claim)?;
-        let (mut claims, mut seen) = (vec![claim.clone()], OrdSet::from([claim.name.clone()]));
+        let (mut claims, mut seen) = (vec![claim.clone()], BTreeSet::from([claim.name.clone()]));
         let mut searched = 0;
         while searched < claims.len() {
             let pods = self.pods_of(&claims[searched..], tie).complete()?;

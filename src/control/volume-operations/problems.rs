@@ -1,6 +1,7 @@
 //! The findings and metrics of backups, from objects alone, so that any server can report them without a leader.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::metrics::Text;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
 use jiff::{SignedDuration, Timestamp};
@@ -127,7 +128,7 @@ impl Snapshot<'_> {
 
     fn of_backups(&self, all: &mut Vec<Finding>) {
         // One cause, such as an unreachable bucket, is one finding.
-        let mut causes = OrdMap::<String, (Code, Vec<&Volume>)>::new();
+        let mut causes = BTreeMap::<String, (Code, Vec<&Volume>)>::new();
         for volume in self.wanted() {
             let late = || {
                 (volume.is_overdue(self.settings, self.since(), self.now))
@@ -158,7 +159,7 @@ impl Snapshot<'_> {
 
     /// The administrator decides whether a node is lost, so this only offers the way.
     fn of_nodes(&self, all: &mut Vec<Finding>) {
-        let mut lost = OrdMap::<(&str, &str), Vec<&Volume>>::new();
+        let mut lost = BTreeMap::<(&str, &str), Vec<&Volume>>::new();
         for volume in self.volumes.iter().filter(|it| self.is_lost(it) && it.status().stored.is_some()) {
             lost.entry((&volume.claim.namespace, &volume.site.node)).or_default().push(volume);
         }

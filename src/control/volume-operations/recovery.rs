@@ -2,11 +2,11 @@
 //!
 //! Only a restore on a new machine falls back to backups, as far as [`crate::fallback`] allows. Otherwise a missing volume is reported.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Key;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_controller_runtime::ReconcileError;
 use coracle_controllers::local_path::Site;
 use coracle_volume_types::Place;
@@ -192,7 +192,7 @@ impl Run {
     fn whereabouts(&self, failure: &Failure) -> Option<Whereabouts> {
         match failure {
             Failure::Refused(Refusal::LeftBehind { claim, .. }) => {
-                let others = OrdSet::from_iter(claims_of(&self.followed_volumes(std::slice::from_ref(claim))));
+                let others = BTreeSet::from_iter(claims_of(&self.followed_volumes(std::slice::from_ref(claim))));
                 Some(Whereabouts::LeftBehind { others: others.into_iter().collect() })
             }
             Failure::Refused(Refusal::DeletedSince { id, node, minutes }) => {
@@ -384,7 +384,7 @@ impl Run {
     /// While most nodes are lost, the node controller evicts nothing. Pods that must run at most once stay, unless on a server.
     async fn replace_pods(&self, census: &Census) -> Outcome {
         let (cluster, begun) = (&self.cluster, Instant::now());
-        let mut left = OrdSet::from_iter(&census.absent);
+        let mut left = BTreeSet::from_iter(&census.absent);
         while let Some(&node) = left.iter().find(|node| !cluster.is_ready(node)).or(left.first()) {
             if cluster.is_ready(node) && begun.elapsed() < NOT_READY_TIMEOUT && !cluster.responds(node).await {
                 self.progress(format!("Waiting to replace the pods of node {node}"));
@@ -415,9 +415,9 @@ impl Run {
 
 /// The first causes, each with its first claims.
 fn obstacle(left: &[Pending]) -> Option<String> {
-    let causes: OrdSet<&str> = left.iter().map(|pending| pending.cause.as_str()).collect();
+    let causes: BTreeSet<&str> = left.iter().map(|pending| pending.cause.as_str()).collect();
     let describe = |cause: &str| {
-        let claims: OrdSet<_> = left.iter().filter(|it| it.cause == cause).map(|it| &it.claim).collect();
+        let claims: BTreeSet<_> = left.iter().filter(|it| it.cause == cause).map(|it| &it.claim).collect();
         format!("{}: {cause}", listed(claims.iter().take(5)))
     };
     causes.into_iter().take(3).map(describe).reduce(|all, next| format!("{all}; {next}"))

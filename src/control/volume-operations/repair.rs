@@ -4,7 +4,7 @@
 //! backups. Each backup that still lacks data is tagged, and gets a salvaged copy without that data. It is removed only by
 //! command, since lost files may return. Every step can be repeated.
 
-use coracle_apimachinery::collections::OrdSet;
+use std::collections::BTreeSet;
 
 use crate::catalog::{Backup, CONSISTENT, OF_COPY, OURS, ROOT, SALVAGED, TagChange};
 use crate::cluster::{Outcome, listed};
@@ -111,7 +111,7 @@ impl Run {
             damaged.retain(|backup| !discarded.contains(&backup.id));
         }
         if !damaged.is_empty() {
-            let claims: OrdSet<_> = damaged.into_iter().map(|backup| backup.claim).collect();
+            let claims: BTreeSet<_> = damaged.into_iter().map(|backup| backup.claim).collect();
             return Err(Refusal::DamageRemains(claims.into_iter().collect()).into());
         }
         if let Some(report) = self.check(node, &[]).await? {
@@ -164,7 +164,7 @@ impl Run {
     /// The claims that may still have what newly damaged backups lack.
     fn living_claims(&self, all: &[Backup], losses: &[Loss]) -> Vec<Claim> {
         let damaged = all.iter().filter(|it| !it.is_damaged() && losses.iter().any(|loss| loss.concerns(it)));
-        let claims: OrdSet<_> = damaged.map(|backup| backup.claim.clone()).collect();
+        let claims: BTreeSet<_> = damaged.map(|backup| backup.claim.clone()).collect();
         claims.into_iter().filter(|claim| self.cluster.volume(claim).is_ok_and(|it| it.is_wanted())).collect()
     }
 
@@ -192,7 +192,7 @@ impl Run {
             command.arguments.push(format!("--tag={OURS},{SALVAGED}"));
             self.restic(command, false).await?.success("tag")?;
         }
-        let changes: OrdSet<_> = mistagged.iter().map(Backup::damage_toggle).collect();
+        let changes: BTreeSet<_> = mistagged.iter().map(Backup::damage_toggle).collect();
         for change in changes {
             let changed = ids(&mistagged, &|backup| backup.damage_toggle() == change);
             self.for_ids(tag_command(node, change), "tag", &changed).await?;
@@ -251,7 +251,7 @@ fn tag_command(node: &str, change: TagChange) -> Invocation {
 }
 
 fn ids(all: &[Backup], is_wanted: &(dyn Fn(&Backup) -> bool + Sync)) -> Vec<String> {
-    let ids: OrdSet<_> = all.iter().filter(|backup| is_wanted(backup)).map(|backup| backup.id.clone()).collect();
+    let ids: BTreeSet<_> = all.iter().filter(|backup| is_wanted(backup)).map(|backup| backup.id.clone()).collect();
     ids.into_iter().collect()
 }
 
@@ -262,7 +262,7 @@ fn discardable(damaged: &[Backup], before: &[Backup], cluster: &str) -> Vec<Stri
 }
 
 /// The short IDs of the snapshots whose whole report is in the log of a dry run.
-fn covered_snapshots(log: &str) -> OrdSet<String> {
+fn covered_snapshots(log: &str) -> BTreeSet<String> {
     let headings = log.lines().rev().filter_map(|line| line.strip_prefix("snapshot ")?.split_once(' '));
     let is_cut = log.len() >= LOG_MAX.1;
     headings.skip(usize::from(is_cut)).map(|(id, _)| id.to_owned()).collect()

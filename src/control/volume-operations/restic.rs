@@ -1,5 +1,6 @@
 //! Runs restic in a Job, and remedies what its exit codes report: a missing repository, a changed password, stale locks.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -7,7 +8,6 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{JOBS, PODS};
 use coracle_apimachinery::client::{Key, Object};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_tasks::fair::Owner;
 use futures::FutureExt;
 use jiff::Timestamp;
@@ -261,7 +261,7 @@ impl Run {
 
     /// Does nothing unless the locks are still those that were read: another backup may have removed them, and new ones are in
     /// use. The ID of a lock is the hash of its content, so none has to be read again.
-    async fn unlock(&self, access: &Access, blocked: &Invocation, ids: &OrdSet<String>, all: &[Lock]) -> Outcome {
+    async fn unlock(&self, access: &Access, blocked: &Invocation, ids: &BTreeSet<String>, all: &[Lock]) -> Outcome {
         if Box::pin(self.list_locks(access, blocked)).await? != *ids {
             return Ok(());
         }
@@ -273,9 +273,9 @@ impl Run {
         self.execute(access, &Invocation { writes: true, ..command }).await?.success("unlock").map(drop)
     }
 
-    async fn list_locks(&self, access: &Access, blocked: &Invocation) -> Outcome<OrdSet<String>> {
+    async fn list_locks(&self, access: &Access, blocked: &Invocation) -> Outcome<BTreeSet<String>> {
         let listed = self.execute(access, &blocked.sibling(&["list", "locks"])).await?.success("list")?;
-        let mut ids = OrdSet::new();
+        let mut ids = BTreeSet::new();
         ids.extend(listed.log.lines().filter(|id| is_id(id)).map(str::to_owned));
         if ids.len() > LOCKS_MAX {
             return Err(Failure::Refused(Refusal::TooManyLocks(ids.len())));

@@ -1,8 +1,9 @@
 //! Keeps the status of each volume in line with what the repository can restore.
 
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::client::PatchKind;
 use coracle_apimachinery::client::resource::PERSISTENT_VOLUME_CLAIMS;
-use coracle_apimachinery::collections::OrdMap;
 use serde_json::json;
 
 use crate::catalog::Backup;
@@ -18,7 +19,7 @@ const BACKUP_STATE: &str = "coracle.io/backup-state";
 impl Cluster {
     /// Records that the repository has these backups, oldest first, and no others.
     pub async fn record_backups(&self, all: &[Backup]) -> Outcome {
-        let mut by_claim = OrdMap::<&Claim, Vec<Backup>>::new();
+        let mut by_claim = BTreeMap::<&Claim, Vec<Backup>>::new();
         for backup in all {
             by_claim.entry(&backup.claim).or_default().push(backup.clone());
         }

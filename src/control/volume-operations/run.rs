@@ -1,12 +1,12 @@
 //! One operation under one leader: its attempts, its progress, and the workspaces that it keeps alive.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::CONFIG_MAPS;
 use coracle_apimachinery::client::{Backoff, Key, PatchKind};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_tasks::fair::{Lane, Owner, Turn};
 use coracle_volume_types::{Action, Blank, LEASE, Reply};
 use futures::future::{BoxFuture, join_all};
@@ -53,7 +53,7 @@ pub(crate) struct Run {
     step: Mutex<String>,
     workspaces: Arc<Mutex<Vec<Workspace>>>,
     /// The nodes that have no workspace of an earlier attempt.
-    cleared: Mutex<OrdSet<String>>,
+    cleared: Mutex<BTreeSet<String>>,
     counter: Arc<AtomicU32>,
 }
 

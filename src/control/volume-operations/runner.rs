@@ -1,6 +1,6 @@
 //! The leader's task: starts the recorded operations in their order, and removes the records of finished ones.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -8,7 +8,6 @@ use std::time::Duration;
 use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_apimachinery::client::{Api, Informers, Key, Object, Subscription};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Order as _;
 use coracle_apimachinery::volume::{BACKUP_SOURCE, FORMER_COPIES, HELD_BY};
 use coracle_controller_runtime::Events;
@@ -75,7 +74,7 @@ struct Runner {
     signal: Arc<Signal>,
     /// By uid, with the version that was read.
     known: HashMap<Box<str>, (u64, Option<Operation>)>,
-    running: OrdMap<String, Running>,
+    running: BTreeMap<String, Running>,
     tidying: Option<AbortOnDropHandle<()>>,
     fills: FillAttempts,
     agenda: Agenda,

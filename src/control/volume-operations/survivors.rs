@@ -1,7 +1,8 @@
 //! Data that has outlasted a deleted claim, and is newer than its backup: on a node, or in the other claims of its group.
 
+use std::collections::BTreeSet;
+
 use coracle_apimachinery::client::resource::PERSISTENT_VOLUMES;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::volume::claim_names;
 use coracle_controllers::local_path::Site;
 use coracle_volume_types::deleted::{DeletedVolume, Origin};
@@ -115,7 +116,7 @@ impl Cluster {
     fn claims_ahead(&self, chosen: &Backup, all: &[Backup], namespace: &str) -> Outcome<Vec<Claim>> {
         let claim = &chosen.claim;
         let created = self.request(claim)?.metadata.creation_timestamp.map_or(Timestamp::MAX, |time| time.0);
-        let mut group: OrdSet<_> = all.iter().filter(|it| it.id == chosen.id).map(|it| it.claim.clone()).collect();
+        let mut group: BTreeSet<_> = all.iter().filter(|it| it.id == chosen.id).map(|it| it.claim.clone()).collect();
         for pod in self.pods_of(std::slice::from_ref(claim), Tie::Moment).complete()? {
             group.extend(claim_names(&pod).map(|name| Claim { namespace: claim.namespace.clone(), name }));
         }

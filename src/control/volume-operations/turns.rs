@@ -3,9 +3,9 @@
 //! A backup waits in this order, so none waits in a circle: its namespace, its claims, a turn for large groups, the
 //! [`Exclusion`], the lock of the repository, and a turn for small uploads. Its batch ends before it returns to an earlier one.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_tasks::fair::{Lane, Owner, Turn};
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -38,7 +38,7 @@ pub(crate) struct Turns {
     /// Each node has one turn to remove locks, so that the backups of a slow one do not all queue for `remedies`.
     pub unlocking: Lane,
     /// The snapshots that the next `restic tag` of any backup may confirm, with their new IDs afterwards.
-    pub offered: Mutex<OrdMap<String, Option<String>>>,
+    pub offered: Mutex<BTreeMap<String, Option<String>>>,
     pub obstruction: Mutex<Obstruction>,
     /// It mirrors restic's lock, so an exclusive lock of this cluster that a Job meets was left behind.
     lock: RwLock<()>,

@@ -1,12 +1,12 @@
 //! The pods that workloads would create. They tie claims together and restrict their node, also while no pod exists.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Resource;
 use coracle_apimachinery::client::resource::{
     CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS,
 };
-use coracle_apimachinery::collections::OrdSet;
 use k8s_openapi::api::core::v1::{
     EmptyDirVolumeSource, PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, PodSpec, PodTemplateSpec,
     Volume,
@@ -136,7 +136,7 @@ impl Workload {
         if templates.is_empty() {
             return vec![self.pod(name, &[])];
         }
-        let mut ordinals = OrdSet::<u32>::new();
+        let mut ordinals = BTreeSet::<u32>::new();
         for template in &templates {
             let prefix = format!("{template}-{name}-");
             ordinals.extend(claims.iter().filter_map(|claim| claim.strip_prefix(&prefix)?.parse::<u32>().ok()));

@@ -1,11 +1,11 @@
 //! What commands and the log print. Much of it quotes tenants, nodes and registries, and it is read by root in a terminal: no
 //! character of theirs may move the cursor, begin a line or reorder text.
 
+use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::io::{IsTerminal, Write as _};
 
 use anyhow::ensure;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::printable::{self, is_unsafe};
 use serde::Serialize;
 use tracing_subscriber::field::RecordFields;
@@ -116,7 +116,7 @@ pub fn lines(items: impl IntoIterator<Item = impl Display>) -> String {
 
 /// The items that a person has agreed to lose. A question may stay open for hours, during which others appear.
 #[derive(Default)]
-pub struct Confirmed(Option<OrdSet<String>>);
+pub struct Confirmed(Option<BTreeSet<String>>);
 
 impl Confirmed {
     /// Requires [`consent`], unless an earlier response covers all `items`. Returns whether it has prompted, after which the caller

@@ -1,12 +1,12 @@
 //! Keeps secret settings from the other users of the machine, who can read every command line, and files with the usual mode.
 
+use std::collections::BTreeMap;
 use std::ffi::{CString, OsString};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::CommandFactory;
-use coracle_apimachinery::collections::OrdMap;
 
 use super::secrecy::{self, Secrecy};
 use super::sources::{self, MOVED_FLAGS, find_flag};
@@ -21,7 +21,7 @@ const REGISTRIES: &str = "private-registry";
 /// A command line without its secret flags, and the variables that replace them.
 struct Hidden {
     arguments: Vec<String>,
-    variables: OrdMap<String, String>,
+    variables: BTreeMap<String, String>,
 }
 
 fn has_secret(flag: &str, value: &str) -> bool {
@@ -33,7 +33,7 @@ fn split(role: Role, mut rest: &[String]) -> Option<Hidden> {
     let cli = Cli::command();
     let command = subcommand(&cli, role).ok()?;
     let given = sources::command_line(command, rest).ok()?;
-    let (mut names, mut variables) = (Vec::new(), OrdMap::new());
+    let (mut names, mut variables) = (Vec::new(), BTreeMap::new());
     for (name, values) in &given {
         let variable = find_flag(command, name).map_or_else(|| Some(sources::variable_of(name)), sources::variable);
         // An empty flag hides the other sources, which an empty variable does not.
@@ -76,7 +76,7 @@ pub fn hide_arguments(role: Role, arguments: &[String]) {
     }
     let strings =
         |all: Vec<OsString>| all.into_iter().flat_map(|text| CString::new(text.into_vec())).collect::<Vec<_>>();
-    let mut environment: OrdMap<OsString, OsString> = std::env::vars_os().collect();
+    let mut environment: BTreeMap<OsString, OsString> = std::env::vars_os().collect();
     environment.extend(variables.into_iter().map(|(name, value)| (name.into(), value.into())));
     let environment = environment.into_iter().map(|(name, value)| [name, value].join("=".as_ref())).collect();
     let arguments = std::env::args_os().take(2).chain(arguments.into_iter().map(OsString::from)).collect();
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn secret_flags_become_variables_with_the_same_effect() {
-        let load = |arguments: &[String], variables: &OrdMap<String, String>| {
+        let load = |arguments: &[String], variables: &BTreeMap<String, String>| {
             let arguments = [&words("--config /dev/null --data-dir /nonexistent")[..], arguments].concat();
             let loaded = Configuration::load(Role::Server, &arguments, &|name| variables.get(name).cloned()).unwrap();
             format!("{:?}", loaded.flags)
@@ -157,7 +157,7 @@ mod tests {
         ] {
             let hidden = split(Role::Server, &words(given)).unwrap();
             assert_eq!(hidden.arguments, words(kept));
-            assert_eq!(load(&hidden.arguments, &hidden.variables), load(&words(given), &OrdMap::new()));
+            assert_eq!(load(&hidden.arguments, &hidden.variables), load(&words(given), &BTreeMap::new()));
             assert!(split(Role::Server, &hidden.arguments).is_none());
         }
         for unchanged in ["--token=", "--token x --unknown", "--token"] {

@@ -29,11 +29,11 @@ pub mod sources;
 mod translate;
 pub mod value;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
 use clap::{CommandFactory, FromArgMatches};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Code, Finding, Findings};
 
@@ -132,7 +132,7 @@ pub struct Configuration {
     /// Whether the data folder belongs to a cluster already.
     is_member: bool,
     /// The settings without effect.
-    pub notes: OrdMap<String, Note>,
+    pub notes: BTreeMap<String, Note>,
     /// Bad values that were left out.
     pub dropped: Vec<String>,
     /// Likely mistakes that do not prevent the start.

@@ -1,9 +1,9 @@
 //! Merged settings become values of our flags, notes on what has no effect, and faults.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::Arg;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::redact::mark_key;
 use coracle_schema::text::resembles;
 use coracle_server::cluster_settings::named::NONE;
@@ -44,7 +44,7 @@ pub struct Translation<'a> {
     command: &'a clap::Command,
     server: &'a clap::Command,
     pub flags: Layer,
-    pub notes: OrdMap<String, Note>,
+    pub notes: BTreeMap<String, Note>,
     pub faults: Vec<Fault>,
     /// Whether the data folder is that of k3s, with the files that it generates.
     pub is_migration: bool,
@@ -57,7 +57,7 @@ impl<'a> Translation<'a> {
             command,
             server,
             flags: Layer::new(),
-            notes: OrdMap::new(),
+            notes: BTreeMap::new(),
             faults: Vec::new(),
             is_migration: false,
         }

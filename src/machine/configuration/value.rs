@@ -1,12 +1,12 @@
 //! A value with the place where it was given, and its way into the form that a flag takes.
 
 use std::any::TypeId;
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_schema::text::parse_bool;
 
 use crate::configuration::secrecy;
@@ -25,7 +25,7 @@ const MAY_BE_EMPTY: [&str; 7] = [
 const MAX_COUNT: u8 = 8;
 
 /// The settings of one source, by the name of their flag. An empty list hides what weaker sources have.
-pub type Layer = OrdMap<String, Vec<Value>>;
+pub type Layer = BTreeMap<String, Vec<Value>>;
 
 /// Where a value was given.
 #[derive(Debug, Clone, PartialEq, Eq)]

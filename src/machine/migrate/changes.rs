@@ -1,11 +1,11 @@
 //! What k3s will not have after `--revert`: the difference between the cluster and the digests that were taken at the migration.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::client::Resource;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::helm::JOB_NAMESPACE;
 use coracle_apimachinery::ingress_ports::TRAEFIK_LABEL;
@@ -54,7 +54,7 @@ pub enum ChangesError {
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Inventory {
     /// By resource and subject.
-    digests: OrdMap<String, OrdMap<String, Entry>>,
+    digests: BTreeMap<String, BTreeMap<String, Entry>>,
     runs: Baseline,
     /// An earlier release has recorded none.
     pub storage: Option<storage::State>,
@@ -180,7 +180,7 @@ impl Changes {
     }
 
     /// The lines that need it.
-    pub fn critical(&self) -> OrdSet<String> {
+    pub fn critical(&self) -> BTreeSet<String> {
         self.critical.iter().cloned().collect()
     }
 
@@ -196,7 +196,7 @@ impl Changes {
         lines.push(format!("{verb}  {}", printable(subject)));
     }
 
-    fn deleted(&mut self, objects: &OrdMap<String, Entry>) {
+    fn deleted(&mut self, objects: &BTreeMap<String, Entry>) {
         objects.iter().for_each(|(subject, old)| self.compare(subject, Some(old), None));
     }
 }

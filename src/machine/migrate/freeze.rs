@@ -1,12 +1,12 @@
 //! Makes k3s refuse writes, by an admission policy in its own datastore. That covers all of its servers and outlasts their restarts.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::ENDPOINTS;
 use coracle_apimachinery::client::{ApiError, Client, PatchKind};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::json::{items, text};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -198,7 +198,7 @@ async fn is_frozen(client: &Client) -> Result<bool, ApiError> {
 
 /// Returns when each flow has been idle once, so that no request predates the call. Never returns without the metric.
 async fn drain(client: &Client) {
-    let mut waiting: Option<OrdSet<String>> = None;
+    let mut waiting: Option<BTreeSet<String>> = None;
     loop {
         let metrics = client.get_bytes("/metrics").await.unwrap_or_default();
         if let Some(mut busy) = busy_flows(&String::from_utf8_lossy(&metrics)) {
@@ -211,8 +211,8 @@ async fn drain(client: &Client) {
     }
 }
 
-fn busy_flows(metrics: &str) -> Option<OrdSet<String>> {
-    let mut busy: Option<OrdSet<String>> = None;
+fn busy_flows(metrics: &str) -> Option<BTreeSet<String>> {
+    let mut busy: Option<BTreeSet<String>> = None;
     for (labels, count) in metrics.lines().filter_map(|line| line.strip_prefix(EXECUTING)?.split_once("} ")) {
         // k3s's administrator is exempt, and the request for the metrics counts too.
         let is_idle = count == "0" || count == "1" && labels.contains(r#"flow_schema="exempt""#);

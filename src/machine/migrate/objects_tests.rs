@@ -3,9 +3,9 @@
 mod components;
 mod storage;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::migration;
 use coracle_apiserver::definitions::bundled::{HELM_CHART_CONFIGS, HELM_CHARTS};
@@ -56,9 +56,9 @@ impl Cluster {
     }
 
     /// The objects by subject, and the codes of the findings.
-    async fn convert(&self) -> (OrdMap<String, Value>, Vec<&'static str>) {
+    async fn convert(&self) -> (BTreeMap<String, Value>, Vec<&'static str>) {
         let (mut reader, mut all, mut report) =
-            (Reader::new(&self.source, &self.options.disabled).await.unwrap(), OrdMap::new(), Report::default());
+            (Reader::new(&self.source, &self.options.disabled).await.unwrap(), BTreeMap::new(), Report::default());
         while let Some(converted) = reader.next().await.unwrap() {
             assert_eq!(all.insert(describe(&converted.object), converted.object), None);
         }

@@ -1,8 +1,8 @@
 //! What a migration would do: the findings of every check, as text and as JSON.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::printable::is_unsafe;
 use serde::Serialize;
 
@@ -41,9 +41,9 @@ pub struct Report {
     blocked: bool,
     items: Vec<Item>,
     /// The number of items beyond the limit, by code.
-    omitted: OrdMap<&'static str, usize>,
+    omitted: BTreeMap<&'static str, usize>,
     #[serde(skip)]
-    positions: OrdMap<(Verdict, &'static str), Vec<usize>>,
+    positions: BTreeMap<(Verdict, &'static str), Vec<usize>>,
     /// One for each item. Those with the same verdict, code and cause are one finding in the text.
     #[serde(skip)]
     causes: Vec<String>,
@@ -118,7 +118,7 @@ impl Report {
 
     /// The items of a verdict, grouped by their cause.
     fn findings(&self, verdict: Verdict) -> Vec<Vec<&Item>> {
-        let mut groups: OrdMap<_, Vec<&Item>> = OrdMap::new();
+        let mut groups: BTreeMap<_, Vec<&Item>> = BTreeMap::new();
         for (item, cause) in self.items.iter().zip(&self.causes).filter(|(item, _)| item.verdict == verdict) {
             groups.entry((item.code, cause)).or_default().push(item);
         }
@@ -134,7 +134,7 @@ impl Report {
         writeln!(out, "{heading}")?;
         for items in findings {
             let Item { code, subject, text, remedy, .. } = items[0];
-            let mut seen = OrdSet::new();
+            let mut seen = BTreeSet::new();
             let subjects: Vec<&str> =
                 items.iter().map(|it| it.subject.as_str()).filter(|it| seen.insert(*it)).collect();
             let mut list = subjects[..subjects.len().min(MAX_SUBJECTS)].join(", ");

@@ -1,9 +1,10 @@
 //! Runs of Jobs and CronJobs that Coracle has completed. A revert records them in k3s while its controllers are still frozen, so that
 //! they are not repeated.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_apimachinery::client::resource::{CRON_JOBS, JOBS, PODS};
 use coracle_apimachinery::client::{PatchKind, Resource};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::conditions::is_true_json;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::json::{text, text_at};
@@ -20,9 +21,9 @@ use crate::source::{Source, SourceError};
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Baseline {
     /// The subject and the [`progress`] of CronJobs and unfinished Jobs, by uid.
-    open: OrdMap<String, (String, Value)>,
+    open: BTreeMap<String, (String, Value)>,
     /// The uids of Jobs with a pod that k3s's kubelet will start, whatever the status of the Job is.
-    restarting: OrdSet<String>,
+    restarting: BTreeSet<String>,
 }
 
 /// What has run since the migration.

@@ -1,6 +1,7 @@
 //! Builds Coracle's store from a frozen k3s, without an API server: admission must not change what k3s has admitted, and controllers
 //! must not see half a cluster. Secrets pass the same cipher as in a running server, so no file ever has their plaintext.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,7 +10,6 @@ use std::time::SystemTime;
 
 use coracle_apimachinery::body::BoxError;
 use coracle_apimachinery::client::resource::{IP_ADDRESSES, LEASES};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::{quarantine, time};
 use coracle_apiserver::kinds::resources::builtin;
 use coracle_auth::pki::JoinSecrets;
@@ -60,7 +60,7 @@ pub struct Target {
     pub(crate) encrypts_secrets: bool,
     pub(crate) kms: Option<KmsEndpoint>,
     /// The components that it will not run, by k3s's names.
-    pub disabled: OrdSet<String>,
+    pub disabled: BTreeSet<String>,
 }
 
 /// What the store has.

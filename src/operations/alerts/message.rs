@@ -1,6 +1,7 @@
 //! The forms in which receivers accept alerts. Findings quote what users and nodes have written, which must stay text.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use coracle_common::findings::{Reference, Severity};
 use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
@@ -41,8 +42,8 @@ pub(super) struct Payload {
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct PostableAlert {
-    labels: OrdMap<&'static str, String>,
-    annotations: OrdMap<&'static str, String>,
+    labels: BTreeMap<&'static str, String>,
+    annotations: BTreeMap<&'static str, String>,
     starts_at: Timestamp,
     ends_at: Timestamp,
 }

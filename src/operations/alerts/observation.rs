@@ -1,6 +1,7 @@
 //! The problems that one round has found, and the limits of what it can say about the others.
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_apimachinery::redact;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_diagnosis::{Report, Unchecked};
@@ -51,17 +52,17 @@ impl Source {
 pub(super) struct Observation {
     /// Causes first, each with its key.
     problems: Vec<(String, Source, Finding)>,
-    positions: OrdMap<String, usize>,
+    positions: BTreeMap<String, usize>,
     /// What each source could not check.
-    gaps: OrdMap<Source, OrdSet<String>>,
+    gaps: BTreeMap<Source, BTreeSet<String>>,
     /// What could not be checked of one object, or in one namespace.
-    local_gaps: OrdMap<Reference, OrdSet<String>>,
+    local_gaps: BTreeMap<Reference, BTreeSet<String>>,
     /// The API groups whose findings are not all listed, in one namespace or in any.
-    truncated: OrdSet<(&'static str, Option<String>)>,
+    truncated: BTreeSet<(&'static str, Option<String>)>,
     /// The nodes whose probes have no result.
-    unprobed: OrdSet<Reference>,
+    unprobed: BTreeSet<Reference>,
     /// Objects that are not known to work: they are starting, or another cause hides their own.
-    undecided: OrdSet<Reference>,
+    undecided: BTreeSet<Reference>,
     /// Without a majority, the store and the record in it may be outdated.
     pub(super) is_partial: bool,
     /// The server that knows only itself.
@@ -175,7 +176,7 @@ impl Observation {
     }
 
     /// What `source` could not check of `object`.
-    pub(super) fn gaps(&self, source: &Source, object: Option<&Reference>) -> OrdSet<String> {
+    pub(super) fn gaps(&self, source: &Source, object: Option<&Reference>) -> BTreeSet<String> {
         if !source.needs_objects() {
             return self.gaps.get(source).cloned().unwrap_or_default();
         }
@@ -200,7 +201,7 @@ impl Observation {
     }
 
     /// Whether this round would have found a problem that was last found despite `known_gaps`.
-    pub(super) fn covers(&self, source: &Source, object: Option<&Reference>, known_gaps: &OrdSet<String>) -> bool {
+    pub(super) fn covers(&self, source: &Source, object: Option<&Reference>, known_gaps: &BTreeSet<String>) -> bool {
         let is_hidden = |object: &Reference| {
             self.undecided.contains(object)
                 || self.is_truncated(object)
@@ -233,7 +234,7 @@ mod tests {
     use super::*;
 
     fn covers(seen: &Observation, source: &Source, object: &Reference) -> bool {
-        seen.covers(source, Some(object), &OrdSet::new())
+        seen.covers(source, Some(object), &BTreeSet::new())
     }
 
     #[test]

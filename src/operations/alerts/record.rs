@@ -1,12 +1,11 @@
 //! What a receiver was told. The ConfigMap passes it to the next sender. The copy in the run directory, which is in memory, serves
 //! while the store is closed or takes no writes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_apimachinery::client::{ApiError, PatchKind};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Finding, Reference, Severity};
 use coracle_common::instance::Instance;
@@ -27,7 +26,7 @@ const SUMMARY_MAX: usize = 200;
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// By [`super::observation::key`].
-pub(super) type Alerts = OrdMap<String, Alert>;
+pub(super) type Alerts = BTreeMap<String, Alert>;
 
 /// A problem whose beginning was posted, or waits for the receiver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,8 +45,8 @@ pub(super) struct Alert {
     pub(super) since: Timestamp,
     pub(super) source: Source,
     /// What its source could not check when it last found the problem, and so does not need to end it.
-    #[serde(default, skip_serializing_if = "OrdSet::is_empty")]
-    pub(super) gaps: OrdSet<String>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) gaps: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,7 +103,7 @@ impl Alert {
             summary: super::message::truncated(&finding.what, SUMMARY_MAX),
             since,
             source: source.clone(),
-            gaps: OrdSet::new(),
+            gaps: BTreeSet::new(),
         }
     }
 }
@@ -112,7 +111,7 @@ impl Alert {
 impl Replica {
     /// Takes over what other servers have stored, and stores what only this one knows. A failure is repaired by a later call.
     /// `in_use`: the receivers of all servers, if known; the records of others are deleted.
-    pub(super) async fn synchronize(&mut self, server: &dyn Server, receiver: &str, in_use: Option<&OrdSet<String>>) {
+    pub(super) async fn synchronize(&mut self, server: &dyn Server, receiver: &str, in_use: Option<&BTreeSet<String>>) {
         let limit = STORE_TIMEOUT + server.node().write_slack();
         let exchange = tokio::time::timeout(limit, Box::pin(self.exchange(server, receiver, in_use)));
         if let Err(error) = exchange.await.unwrap_or(Err(SyncError::Timeout)) {
@@ -124,7 +123,7 @@ impl Replica {
         &mut self,
         server: &dyn Server,
         id: &str,
-        in_use: Option<&OrdSet<String>>,
+        in_use: Option<&BTreeSet<String>>,
     ) -> Result<(), SyncError> {
         let node = server.node();
         // Without a majority, the local store is the best that this server can know.
@@ -136,7 +135,7 @@ impl Replica {
             return Ok(());
         }
         let unused = data.keys().filter(|other| in_use.is_some_and(|in_use| !in_use.contains(*other)));
-        let mut changed: OrdMap<&str, Option<String>> = unused.map(|other| (other.as_str(), None)).collect();
+        let mut changed: BTreeMap<&str, Option<String>> = unused.map(|other| (other.as_str(), None)).collect();
         changed.insert(id, Some(serde_json::to_string(&self.current).map_err(ApiError::Json)?));
         let client = server.client();
         let path = format!("/api/v1/namespaces/{NAMESPACE}/configmaps");

@@ -1,11 +1,11 @@
 //! The rounds of a server that has a receiver: decide who sends, check, post the difference, record it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::clock;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::findings::{Code, Finding};
 
 use super::endpoint::CallError;
@@ -99,7 +99,7 @@ impl Sender {
         let peers = peer::reports(server).await;
         let Some(own) = Candidate::own(&self.settings, server.node()) else { return Duration::ZERO };
         let others: Vec<_> = peers.iter().filter_map(|(_, report)| report.as_ref()?.candidate.clone()).collect();
-        let in_use: Option<OrdSet<_>> = (peers.iter().all(|(_, report)| report.is_some()))
+        let in_use: Option<BTreeSet<_>> = (peers.iter().all(|(_, report)| report.is_some()))
             .then(|| others.iter().chain([&own]).map(|one| one.receiver.clone()).collect());
         self.replica.synchronize(server, &own.receiver, in_use.as_ref()).await;
         let (mut cost, before) = (Duration::ZERO, self.replica.current.clone());
@@ -141,7 +141,7 @@ impl Sender {
         let (format, now, date) = (self.receiver.format, Instant::now(), clock::timestamp());
         let changes = self.tracker.round(&mut record.alerts, &mut self.replica.unsent, observation, now, date);
         let changes = changes.of_cluster(cluster);
-        let changed: OrdSet<&String> = changes.begun.iter().chain(&changes.ended).map(|(key, _)| key).collect();
+        let changed: BTreeSet<&String> = changes.begun.iter().chain(&changes.ended).map(|(key, _)| key).collect();
         // Another sender may have ended what an outdated record still has.
         let is_ongoing =
             |key: &String| !changed.contains(key) && (!observation.is_partial || observation.finding(key).is_some());

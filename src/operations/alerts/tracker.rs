@@ -1,8 +1,8 @@
 //! Decides which problems have lasted and which have ended. It does no I/O and reads no clock.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::findings::{Code, Finding, Reference};
 use jiff::Timestamp;
 
@@ -28,7 +28,7 @@ pub(super) struct Changes {
 pub(super) struct Tracker {
     after: Duration,
     last_round: Option<Instant>,
-    timers: OrdMap<String, Timer>,
+    timers: BTreeMap<String, Timer>,
 }
 
 #[derive(Default)]
@@ -58,7 +58,7 @@ impl Changes {
 
 impl Tracker {
     pub(super) fn new(after: Duration) -> Self {
-        Self { after, last_round: None, timers: OrdMap::new() }
+        Self { after, last_round: None, timers: BTreeMap::new() }
     }
 
     /// Returns the same changes in each round until they are applied to `alerts`, in which it updates only sources and gaps.
@@ -134,7 +134,7 @@ fn quota<'a>(source: &Source, object: Option<&'a Reference>) -> Option<(&'a str,
 
 /// The problems that have an alert or room for one, and the number of the others.
 fn admit<'a>(known: [&Alerts; 2], seen: &'a Observation) -> (Vec<(&'a String, &'a Source, &'a Finding)>, usize) {
-    let (mut total, mut counts) = (0, OrdMap::<(&str, usize), usize>::new());
+    let (mut total, mut counts) = (0, BTreeMap::<(&str, usize), usize>::new());
     let is_new = |key: &String| known.iter().all(|alerts| !alerts.contains_key(key));
     for quota in known
         .into_iter()

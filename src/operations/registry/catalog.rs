@@ -3,11 +3,11 @@
 //! Every change also writes the namespace's head key, and compares its revision. The rules that span records therefore hold:
 //! the manifest of a tag and the children of an index exist, and the limits are kept.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_storage::objects::Objects;
 use coracle_store::{Compare, Op, Store, Txn, prefix_end};
 use jiff::Timestamp;
@@ -65,9 +65,9 @@ pub type TagKey = (String, String);
 /// All records of a namespace.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
-    pub manifests: OrdMap<ManifestKey, Manifest>,
-    pub tags: OrdMap<TagKey, Tag>,
-    pub tombstones: OrdMap<ManifestKey, Tombstone>,
+    pub manifests: BTreeMap<ManifestKey, Manifest>,
+    pub tags: BTreeMap<TagKey, Tag>,
+    pub tombstones: BTreeMap<ManifestKey, Tombstone>,
     /// The revision of the head key, which is 0 without records.
     revision: u64,
 }
@@ -97,8 +97,8 @@ impl Catalog {
     }
 
     /// The size of each file that the records refer to.
-    pub fn files(&self) -> OrdMap<&Digest, u64> {
-        let mut files = OrdMap::new();
+    pub fn files(&self) -> BTreeMap<&Digest, u64> {
+        let mut files = BTreeMap::new();
         for ((_, digest), manifest) in &self.manifests {
             files.insert(digest, manifest.size);
             files.extend(manifest.references.blobs.iter().map(|blob| (&blob.digest, blob.size)));
@@ -107,8 +107,8 @@ impl Catalog {
     }
 
     /// When the last push of each file had ended.
-    pub fn push_times(&self) -> OrdMap<Digest, SystemTime> {
-        let mut times = OrdMap::new();
+    pub fn push_times(&self) -> BTreeMap<Digest, SystemTime> {
+        let mut times = BTreeMap::new();
         for ((_, digest), manifest) in &self.manifests {
             let pushed =
                 SystemTime::from(Timestamp::from_second(manifest.pushed.saturating_add(1)).unwrap_or_default());
@@ -166,7 +166,7 @@ impl Catalog {
 
     /// The manifests that have no tag and belong to no index.
     pub fn untagged(&self) -> impl Iterator<Item = (&ManifestKey, &Manifest)> {
-        let mut named = OrdSet::new();
+        let mut named = BTreeSet::new();
         named.extend(self.tags.iter().map(|((repository, _), tag)| (repository, &tag.digest)));
         for ((repository, _), index) in &self.manifests {
             named.extend(index.references.children.iter().map(|child| (repository, &child.digest)));
@@ -328,8 +328,8 @@ fn read_record<T: DeserializeOwned>(store: &Store, key: &[u8]) -> Result<Option<
 
 fn push_changes<K: Ord, V: PartialEq + Serialize>(
     ops: &mut Vec<Op>,
-    before: &OrdMap<K, V>,
-    after: &OrdMap<K, V>,
+    before: &BTreeMap<K, V>,
+    after: &BTreeMap<K, V>,
     key_of: impl Fn(&K) -> Bytes,
 ) -> Result<()> {
     ops.extend(before.keys().filter(|key| !after.contains_key(key)).map(|key| Op::Delete { key: key_of(key) }));

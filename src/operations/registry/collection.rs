@@ -3,11 +3,11 @@
 //! A file that loses its last record goes to the trash, which no request reads. The upkeep brings it back when a record lists it again.
 //! Restoring an older snapshot, and undoing that, therefore loses no image while the trash has room.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::clock;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
@@ -44,7 +44,7 @@ impl Registry {
 
     /// The most bytes that reclaiming can free in a namespace. This blocks.
     pub(crate) fn reclaimable(&self, space: &Space, mut catalog: Catalog) -> Result<u64> {
-        for key in retention::unneeded(&catalog, &OrdSet::new(), Urgency::Unfinished, Timestamp::now()) {
+        for key in retention::unneeded(&catalog, &BTreeSet::new(), Urgency::Unfinished, Timestamp::now()) {
             catalog.manifests.remove(&key);
         }
         let kept = catalog.files();
@@ -87,7 +87,7 @@ impl Registry {
                 catalog.tags.clear();
                 return Ok(all.len());
             }
-            let candidates = retention::unneeded(catalog, &OrdSet::new(), urgency, now);
+            let candidates = retention::unneeded(catalog, &BTreeSet::new(), urgency, now);
             if candidates.is_empty() {
                 return Ok(0);
             }
@@ -101,7 +101,7 @@ impl Registry {
 
     /// Ends the protection of files that have a record, so that deleting their image frees its quota at once.
     /// Each is given with the time of its push. A later claim belongs to another push, and stays.
-    pub(crate) async fn release(self: &Arc<Self>, space: &Space, files: OrdMap<Digest, SystemTime>) {
+    pub(crate) async fn release(self: &Arc<Self>, space: &Space, files: BTreeMap<Digest, SystemTime>) {
         // A sweep that has read the catalog without a new record must still see the protection.
         let turn = self.sweeps.enter(space.owner()).await;
         let space = space.clone();

@@ -1,11 +1,11 @@
 //! The requests for manifests.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::cluster_images::{MAX_MANIFEST, POD_HEADER, PREVIOUS_DIGEST_HEADER};
 use coracle_images::reference::is_tag;
 use coracle_tasks::fair::Turn;
@@ -130,7 +130,7 @@ impl Registry {
     async fn check_files(self: &Arc<Self>, call: &Call, digest: &Digest) -> Result<()> {
         let (space, repository, mut pending) = (call.space.clone(), call.repository.clone(), vec![digest.clone()]);
         let missing = self.blocking(move |this| {
-            let mut checked = OrdSet::new();
+            let mut checked = BTreeSet::new();
             for _ in 0..CHECKED_MANIFESTS {
                 let Some(digest) = pending.pop() else { break };
                 let manifest = catalog::read_manifest(this.backend.store(), &space, &repository, &digest)?;
@@ -224,7 +224,7 @@ impl Registry {
         let (own, push) = (space.clone(), push.clone());
         let check = move |this: &Registry, catalog: &mut Catalog| {
             let (mut reclaimed, now) = (catalog.clone(), Timestamp::now());
-            for key in retention::unneeded(catalog, &OrdSet::new(), Urgency::Unfinished, now) {
+            for key in retention::unneeded(catalog, &BTreeSet::new(), Urgency::Unfinished, now) {
                 reclaimed.manifests.remove(&key);
             }
             let before = reclaimed.clone();

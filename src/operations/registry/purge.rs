@@ -2,11 +2,11 @@
 //!
 //! A purge is recorded in the image's tombstone before anything is erased, so a machine that is away follows when it returns.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::status::Status;
 use coracle_common::cluster_images::{KeptCopy, KeptFor, Purge, REMOVED_NAMES_MAX, split_name};
@@ -37,9 +37,9 @@ const NAME_BYTES_MAX: usize = 512;
 struct Marked {
     report: Purge,
     /// Their manifests, configurations and layers.
-    files: OrdSet<Digest>,
+    files: BTreeSet<Digest>,
     /// The digests by which pods may name those that were not purged before.
-    fresh: OrdSet<Digest>,
+    fresh: BTreeSet<Digest>,
 }
 
 impl Catalog {
@@ -57,8 +57,8 @@ impl Catalog {
             },
         };
         let mut purge = Purge::default();
-        let (mut tags, mut erased, mut shared) = (OrdSet::new(), OrdSet::new(), OrdSet::new());
-        let (erased_before, mut fresh) = (self.hidden_files(|cause| cause == Cause::Purged), OrdSet::new());
+        let (mut tags, mut erased, mut shared) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let (erased_before, mut fresh) = (self.hidden_files(|cause| cause == Cause::Purged), BTreeSet::new());
         for key in digests.into_iter().map(|digest| (repository.to_owned(), digest)) {
             let is_repeated = self.is_purged(&key);
             self.remove(&key, now)?;
@@ -86,7 +86,7 @@ impl Catalog {
         Ok(Some(Marked { report, files: &erased | &shared, fresh }))
     }
 
-    fn users_of(&self, files: &OrdSet<Digest>) -> Vec<String> {
+    fn users_of(&self, files: &BTreeSet<Digest>) -> Vec<String> {
         let users = retention::containing(self, files);
         let tags = self.tags.iter().filter(|(key, tag)| users.contains(&(&key.0, &tag.digest)));
         let untagged = self.untagged().filter(|(key, _)| users.contains(&(&key.0, &key.1)));
@@ -144,7 +144,7 @@ impl Registry {
     }
 
     /// The pods of other namespaces must not be able to prevent a purge, nor a terminating one on a dead node. This blocks.
-    fn refuse_if_used(&self, space: &Space, repository: &str, digests: &OrdSet<Digest>) -> Result<()> {
+    fn refuse_if_used(&self, space: &Space, repository: &str, digests: &BTreeSet<Digest>) -> Result<()> {
         let prefix = format!("{}@", space.image_name(repository));
         let mut pods = Vec::new();
         let objects = Objects::new(self.backend.store().clone());
@@ -265,12 +265,12 @@ impl Registry {
 
     async fn list_removed(self: &Arc<Self>, body: Body) -> Result<Response<Body>> {
         let body = body.collect(REMOVED_NAMES_MAX * NAME_BYTES_MAX).await.map_err(Status::too_large)?;
-        let names: OrdSet<String> =
+        let names: BTreeSet<String> =
             serde_json::from_slice(&body).map_err(|_| Status::bad_request("expected a list of NAME@DIGEST"))?;
         // An outdated store would lack a later push of a removed image.
         self.backend.barrier().await?;
         let absent = self.blocking(move |this| {
-            let mut absent = OrdMap::new();
+            let mut absent = BTreeMap::new();
             for name in names {
                 absent.extend(this.absence(&name)?.map(|is_recorded| (name, is_recorded)));
             }

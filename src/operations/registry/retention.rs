@@ -1,8 +1,8 @@
 //! Which manifests are kept.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use coracle_storage::objects::Objects;
 use coracle_store::Store;
@@ -34,7 +34,7 @@ const USERS: [(&str, &str); 10] = [
 /// A borrowed [`ManifestKey`].
 type Key<'a> = (&'a String, &'a Digest);
 /// For each manifest, some others of its repository.
-type Edges<'a> = OrdMap<Key<'a>, Vec<&'a Digest>>;
+type Edges<'a> = BTreeMap<Key<'a>, Vec<&'a Digest>>;
 
 /// What a collection gives up early because a push needs the room. Each step includes the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,8 +86,8 @@ impl<'a> Graph<'a> {
     }
 
     /// The files of a manifest and of all that it keeps.
-    pub fn files_of(&self, key: &'a ManifestKey) -> OrdSet<Digest> {
-        let mut files = OrdSet::new();
+    pub fn files_of(&self, key: &'a ManifestKey) -> BTreeSet<Digest> {
+        let mut files = BTreeSet::new();
         for (repository, digest) in reachable(vec![(&key.0, &key.1)], &self.dependants) {
             let manifest = self.catalog.manifests.get(&(repository.clone(), digest.clone()));
             files.extend(manifest.into_iter().flat_map(|it| &it.references.blobs).map(|blob| blob.digest.clone()));
@@ -97,7 +97,7 @@ impl<'a> Graph<'a> {
     }
 
     /// A manifest and those that only it keeps.
-    pub fn parts_of(mut self, key: &'a ManifestKey) -> OrdSet<ManifestKey> {
+    pub fn parts_of(mut self, key: &'a ManifestKey) -> BTreeSet<ManifestKey> {
         let own = (&key.0, &key.1);
         let parts = reachable(vec![own], &self.dependants);
         self.dependants.remove(&own);
@@ -109,7 +109,7 @@ impl<'a> Graph<'a> {
 }
 
 /// The manifests that have no tag, are not `used` or recent, and do not belong to one that is kept.
-pub fn unneeded(catalog: &Catalog, used: &OrdSet<Digest>, urgency: Urgency, now: Timestamp) -> Vec<ManifestKey> {
+pub fn unneeded(catalog: &Catalog, used: &BTreeSet<Digest>, urgency: Urgency, now: Timestamp) -> Vec<ManifestKey> {
     let needed = catalog.manifests.iter().filter(|(key, it)| used.contains(&key.1) || urgency.protects(it, now));
     let roots = tagged(catalog).chain(needed.map(|(key, _)| (&key.0, &key.1))).collect();
     let kept = reachable(roots, &Graph::new(catalog).dependants);
@@ -121,7 +121,7 @@ fn tagged(catalog: &Catalog) -> impl Iterator<Item = Key<'_>> {
 }
 
 /// The manifests that need one of these files, themselves or through a child.
-pub fn containing<'a>(catalog: &'a Catalog, files: &OrdSet<Digest>) -> OrdSet<Key<'a>> {
+pub fn containing<'a>(catalog: &'a Catalog, files: &BTreeSet<Digest>) -> BTreeSet<Key<'a>> {
     let (mut roots, mut parents) = (Vec::new(), Edges::new());
     for ((repository, digest), manifest) in &catalog.manifests {
         if files.contains(digest) || manifest.references.blobs.iter().any(|blob| files.contains(&blob.digest)) {
@@ -134,8 +134,8 @@ pub fn containing<'a>(catalog: &'a Catalog, files: &OrdSet<Digest>) -> OrdSet<Ke
     reachable(roots, &parents)
 }
 
-fn reachable<'a>(mut pending: Vec<Key<'a>>, edges: &Edges<'a>) -> OrdSet<Key<'a>> {
-    let mut reached = OrdSet::new();
+fn reachable<'a>(mut pending: Vec<Key<'a>>, edges: &Edges<'a>) -> BTreeSet<Key<'a>> {
+    let mut reached = BTreeSet::new();
     while let Some(key) = pending.pop() {
         if reached.insert(key) {
             pending.extend(edges.get(&key).into_iter().flatten().map(|digest| (key.0, *digest)));
@@ -154,9 +154,9 @@ pub fn digests_after<'a>(json: &'a [u8], prefix: &'a str) -> impl Iterator<Item 
 }
 
 /// Those of the `candidates` that occur in a pod or a workload of any namespace, under any registry's name. This blocks.
-pub fn find_used(store: &Store, candidates: &OrdSet<Digest>) -> Result<OrdSet<Digest>> {
+pub fn find_used(store: &Store, candidates: &BTreeSet<Digest>) -> Result<BTreeSet<Digest>> {
     let objects = Objects::new(store.clone()).pinned()?;
-    let mut used = OrdSet::new();
+    let mut used = BTreeSet::new();
     for (group, plural) in USERS {
         let read = objects.scan(group, plural, "").raw(|item| {
             used.extend(digests_after(item.json, "@").filter(|digest| candidates.contains(digest)));

@@ -1,12 +1,12 @@
 //! Registries of several servers in one process, over one store.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::status::Status;
 use coracle_common::cluster_images::{BASE, Copies};
 use coracle_storage::backend::{StoreHandle, memory};
@@ -26,8 +26,8 @@ pub const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
 #[derive(Default)]
 pub struct Network {
     servers: Vec<Weak<Registry>>,
-    pub down: OrdSet<usize>,
-    pub limits: OrdMap<String, u64>,
+    pub down: BTreeSet<usize>,
+    pub limits: BTreeMap<String, u64>,
 }
 
 struct FakeHost(u64, Arc<Mutex<Network>>);

@@ -1,10 +1,10 @@
 //! The registry as its clients and the other servers see it.
 
+use std::collections::BTreeSet;
 use std::fs;
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::cluster_images::{BASE, MAX_MANIFEST};
 use coracle_common::findings::Findings;
 use futures::{StreamExt, stream};
@@ -266,7 +266,7 @@ async fn children_and_referrers_stay_with_their_image_and_a_replaced_one_stays_a
     let unneeded = |hours| {
         let catalog = Catalog::read(cluster.servers[0].backend.store(), &cluster.shop()).unwrap();
         let then = Timestamp::now() + SignedDuration::from_hours(hours);
-        retention::unneeded(&catalog, &OrdSet::new(), Urgency::Routine, then).len()
+        retention::unneeded(&catalog, &BTreeSet::new(), Urgency::Routine, then).len()
     };
     assert_eq!(unneeded(25), 0);
     let replaced = cluster.push(0, "v1", "new").await.expect(201);

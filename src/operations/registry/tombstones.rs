@@ -3,10 +3,10 @@
 //! The files of a removed image stay on the servers for a while, so that a restored snapshot finds them. Its tombstone hides them
 //! from clients at once and on every server, until a client uploads their content again. It also lets a purge find them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::{Gather, Order};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -44,9 +44,9 @@ pub struct Tombstone {
     pub time: i64,
     pub tags: Vec<String>,
     /// The files that no other image used, and that nobody has uploaded since.
-    pub hidden: OrdSet<Digest>,
+    pub hidden: BTreeSet<Digest>,
     /// Its other files.
-    pub shared: OrdSet<Digest>,
+    pub shared: BTreeSet<Digest>,
 }
 
 impl Catalog {
@@ -140,7 +140,7 @@ impl Catalog {
     }
 
     /// The hidden files of the tombstones that `is_wanted` accepts. A release without tombstones may have listed one again.
-    pub fn hidden_files(&self, is_wanted: impl Fn(Cause) -> bool) -> OrdSet<Digest> {
+    pub fn hidden_files(&self, is_wanted: impl Fn(Cause) -> bool) -> BTreeSet<Digest> {
         let listed = self.files();
         let hidden = self.tombstones.values().filter(|it| is_wanted(it.cause)).flat_map(|it| &it.hidden);
         hidden.filter(|digest| !listed.contains_key(digest)).cloned().gather()

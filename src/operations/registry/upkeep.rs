@@ -1,12 +1,12 @@
 //! The task that completes this server's files and collects. While the cluster has no images, it only waits on a watch.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::clock;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_common::findings::{Code, Finding, Findings};
 use coracle_store::{WatchRequest, prefix_end};
 use futures::FutureExt;
@@ -52,7 +52,7 @@ enum Outcome {
 #[derive(Default)]
 struct State {
     /// The revision up to which this server has all files of a namespace.
-    complete: OrdMap<Space, u64>,
+    complete: BTreeMap<Space, u64>,
     failing_since: Option<Instant>,
     collected: Option<Instant>,
     /// The last pass has left a namespace while it made progress, so the next follows at once.
@@ -209,7 +209,7 @@ impl Registry {
 
     /// The names of the tags that need a missing file.
     fn incomplete_tags(&self, space: &Space, catalog: &Catalog) -> Result<Vec<String>> {
-        let missing: OrdSet<Digest> = self.missing(space, catalog)?.into_iter().map(|blob| blob.digest).collect();
+        let missing: BTreeSet<Digest> = self.missing(space, catalog)?.into_iter().map(|blob| blob.digest).collect();
         let broken = retention::containing(catalog, &missing);
         let tags = catalog.tags.iter().filter(|(key, tag)| broken.contains(&(&key.0, &tag.digest)));
         Ok(tags.map(|((repository, tag), _)| format!("{}:{tag}", space.image_name(repository))).collect())

@@ -1,10 +1,10 @@
 //! `outages`: what would stop if a machine died.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::object::parse;
 use coracle_apimachinery::client::resource::NAMESPACES;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
@@ -50,7 +50,8 @@ fn forecast(server: &Server, members: &[MemberHealth], only: Option<&str>) -> Re
     drop(objects);
     let failover = failover::delay(server.failover_after, server.node_monitor, system.as_deref());
     let delays = Delays { failover, grace: server.node_monitor.grace };
-    let mut names: OrdSet<String> = forecast.nodes().chain(members.iter().map(|it| &it.member.name)).cloned().gather();
+    let mut names: BTreeSet<String> =
+        forecast.nodes().chain(members.iter().map(|it| &it.member.name)).cloned().gather();
     if let Some(only) = only {
         if !names.contains(only) {
             let why = format!("there is no node or server {only:?}; without a name, all are listed");

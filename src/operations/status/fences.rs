@@ -1,6 +1,7 @@
 //! The part of `coracle status` about pods that are not behind the fence they request.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::failover::{FENCE, FencedPods, LEASE_NAMESPACE, wants_fence};
 use coracle_apimachinery::reading::Item;
 use coracle_apimachinery::scan;
@@ -11,7 +12,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 /// The running pods that request a fence, by node.
 #[derive(Default)]
-pub(crate) struct Fences(OrdMap<String, Vec<Request>>);
+pub(crate) struct Fences(BTreeMap<String, Vec<Request>>);
 
 struct Request {
     pod: Reference,
@@ -58,7 +59,7 @@ impl Fences {
                 lease => lease?,
             };
             let fenced = lease.as_ref().and_then(FencedPods::of);
-            let mut groups = OrdMap::<_, Vec<Reference>>::new();
+            let mut groups = BTreeMap::<_, Vec<Reference>>::new();
             for Request { pod, uid, cause, remedy } in requests {
                 if fenced.as_ref().is_none_or(|fenced| !fenced.pods.contains(&uid)) {
                     groups.entry((pod.namespace.clone(), cause, remedy)).or_default().push(pod);

@@ -1,11 +1,11 @@
 //! The part of `coracle status` about the data path: the nodes send the probes, and report what failed.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_network::diagnosis::{self, Failure, Firewalls, Target};
@@ -44,7 +44,7 @@ pub struct History(Arc<parking_lot::Mutex<Results>>);
 #[derive(Default)]
 struct Results {
     started: Option<Instant>,
-    by_node: OrdMap<String, NodeResult>,
+    by_node: BTreeMap<String, NodeResult>,
 }
 
 struct NodeResult {
@@ -100,7 +100,7 @@ struct Entry {
 impl Results {
     /// The `available` nodes that probe now: this server's own, those that have failed, then those that have waited longest.
     fn begin<'a>(&mut self, mut available: Vec<&'a str>, own: &str, probes: Probes, now: Instant) -> Vec<&'a str> {
-        let names: OrdSet<&str> = available.iter().copied().gather();
+        let names: BTreeSet<&str> = available.iter().copied().gather();
         self.by_node.retain(|name, _| names.contains(name.as_str()));
         if probes == Probes::Reused && self.started.is_some_and(|started| now - started < REUSE_TIME) {
             return Vec::new();
@@ -122,7 +122,7 @@ pub async fn check(server: &Server, members: &[MemberHealth], probes: Probes) ->
     let objects = server.objects();
     let nodes = coracle_tasks::spawn_blocking(move || read_nodes(&objects)).await.unwrap_or_default();
     let own = server.name.as_str();
-    let mut ready: OrdSet<&str> = nodes.iter().filter(|node| node.is_ready).map(|node| node.name.as_str()).gather();
+    let mut ready: BTreeSet<&str> = nodes.iter().filter(|node| node.is_ready).map(|node| node.name.as_str()).gather();
     let count = ready.len();
     ready.retain(|name| server.links.get(name).is_none_or(|link| link.progress().round_trip() <= SLOW));
     let available = ready.iter().copied().filter(|name| server.links.get(name).is_some()).collect();
@@ -181,7 +181,7 @@ pub async fn has_ready_node(objects: Objects) -> bool {
     nodes.iter().any(|node| node.is_ready)
 }
 
-async fn probe(server: &Server, name: &str, ready: &OrdSet<&str>) -> NodeResult {
+async fn probe(server: &Server, name: &str, ready: &BTreeSet<&str>) -> NodeResult {
     let request = request::<Vec<Failure>>(server, name, diagnosis::PATH, RESPONSE_MAX);
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, request).await;
     let has_responded = matches!(response, Ok(Some(_)));
@@ -223,7 +223,7 @@ pub(crate) async fn request<T: DeserializeOwned>(server: &Server, node: &str, pa
 }
 
 /// A node that is not Ready is a problem of its own, not one of the network.
-fn shown(failures: Vec<Failure>, ready: &OrdSet<&str>) -> impl Iterator<Item = Failure> {
+fn shown(failures: Vec<Failure>, ready: &BTreeSet<&str>) -> impl Iterator<Item = Failure> {
     let counts =
         move |one: &Failure| !matches!(&one.target, Target::Node { name, .. } if !ready.contains(name.as_str()));
     failures.into_iter().filter(counts).take(FAILURES_MAX)

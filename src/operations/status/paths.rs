@@ -2,11 +2,11 @@
 //!
 //! The reports grow with the cluster and may cross metered links, so alerts do not request them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use coracle_apimachinery::address::is_private;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::defaults::{NAMESPACE, POD_ENCRYPTION, WiderDefault};
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::findings::{Code, Finding, Severity};
@@ -29,7 +29,7 @@ const ROWS_MAX: usize = 1000;
 const WITHOUT_WIREGUARD: &str = "the pair needs encryption, and a node lacks WireGuard";
 
 /// The paths of one node, by the name of the peer.
-type Report = OrdMap<String, PeerPath>;
+type Report = BTreeMap<String, PeerPath>;
 
 /// The paths, and what is wrong with them.
 #[derive(Default)]
@@ -71,8 +71,8 @@ async fn measure(server: &Server, backend: OverlayBackend, scope: Scope) -> Path
         requests.push(tokio::time::timeout(RESPONSE_TIMEOUT, request));
     }
     let responses = futures::future::join_all(requests).await;
-    let ready: OrdSet<&str> = nodes.iter().map(|node| node.name.as_str()).gather();
-    let mut live: OrdSet<&str> = connected.iter().map(|node| node.name.as_str()).gather();
+    let ready: BTreeSet<&str> = nodes.iter().map(|node| node.name.as_str()).gather();
+    let mut live: BTreeSet<&str> = connected.iter().map(|node| node.name.as_str()).gather();
     let mut reports = Vec::new();
     for (node, response) in connected.iter().copied().zip(responses) {
         if let Ok(report) = response {
@@ -125,7 +125,7 @@ pub fn merge(mut findings: Vec<Finding>, mut probed: Vec<Finding>) -> Vec<Findin
 }
 
 /// A dead node stays `ready` for a while, so only those that are known to be `live` cause findings.
-fn evaluate(reports: &[(&Node, Report)], ready: &OrdSet<&str>, live: &OrdSet<&str>) -> Paths {
+fn evaluate(reports: &[(&Node, Report)], ready: &BTreeSet<&str>, live: &BTreeSet<&str>) -> Paths {
     let mut pairs = Vec::new();
     for (from, report) in reports {
         let peers = report.iter().filter(|(to, _)| ready.contains(to.as_str()));
@@ -141,7 +141,7 @@ fn evaluate(reports: &[(&Node, Report)], ready: &OrdSet<&str>, live: &OrdSet<&st
 
 /// The nodes that reach a node in the same way share a row. The worst paths come first.
 fn rows(pairs: &[Pair]) -> Vec<PathView> {
-    let mut rows = OrdMap::new();
+    let mut rows = BTreeMap::new();
     for Pair { from, to, state } in pairs {
         let (path, reason) = describe(state, from.address);
         let server = state.server.clone().filter(|server| server.len() <= SERVER_LENGTH_MAX);

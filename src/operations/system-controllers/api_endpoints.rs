@@ -2,13 +2,12 @@
 //! is alive, so that nothing is written while nothing changes: the leader lists the voters that answered it lately and have not
 //! said that they are leaving.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_apimachinery::client::{Client, Target};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::join::protocol::{ALIASES_ANNOTATION, ServerAliases};
 use coracle_controller_runtime::Term;
@@ -66,7 +65,7 @@ pub async fn set_absence(node: &Node, absence: Option<Absence>) -> Result<(), co
 }
 
 /// The servers that take no clients, by id.
-pub fn absent(node: &Node) -> OrdMap<u64, Absence> {
+pub fn absent(node: &Node) -> BTreeMap<u64, Absence> {
     let rows = Objects::new(node.store().clone()).records(LEAVING).unwrap_or_default();
     let id = |key: &[u8]| std::str::from_utf8(key.strip_prefix(LEAVING.as_bytes())?).ok().and_then(from_text);
     let absence = |value: &[u8]| if value == Absence::Witness.record() { Absence::Witness } else { Absence::Leaving };
@@ -95,7 +94,7 @@ struct Servers {
     client: Client,
     /// When each member last answered.
     seen: HashMap<u64, Instant>,
-    written: Option<(OrdSet<SocketAddr>, ServerAliases)>,
+    written: Option<(BTreeSet<SocketAddr>, ServerAliases)>,
     rounds: u32,
 }
 
@@ -138,9 +137,9 @@ impl Servers {
         }
     }
 
-    fn alive(&mut self, now: Instant) -> OrdSet<SocketAddr> {
+    fn alive(&mut self, now: Instant) -> BTreeSet<SocketAddr> {
         let absent = absent(&self.node);
-        let mut alive = OrdSet::new();
+        let mut alive = BTreeSet::new();
         for member in self.node.members() {
             let itself = member.id == self.node.id();
             let seen = self.seen.entry(member.id).or_insert(now);
@@ -171,7 +170,7 @@ pub async fn exists(client: &Client) -> anyhow::Result<bool> {
 /// The API does not answer.
 pub async fn reconcile(
     client: &Client,
-    alive: &OrdSet<SocketAddr>,
+    alive: &BTreeSet<SocketAddr>,
     own: Option<SocketAddr>,
     aliases: &ServerAliases,
 ) -> anyhow::Result<()> {
@@ -189,7 +188,7 @@ pub async fn reconcile(
     }
     let listed = client.scan(Target::all(SLICES).with_labels(format!("{SERVICE_NAME}=kubernetes")));
     let names = listed.project(|slice: Metadata| Some(slice.metadata.name)).await?.skip_unreadable();
-    let wanted: OrdSet<&str> = slices.iter().filter_map(|slice| slice["metadata"]["name"].as_str()).gather();
+    let wanted: BTreeSet<&str> = slices.iter().filter_map(|slice| slice["metadata"]["name"].as_str()).gather();
     for name in names {
         let ours = name == "kubernetes" || name.starts_with("kubernetes-");
         if ours && !wanted.contains(name.as_str()) {
@@ -214,8 +213,8 @@ pub fn matches(stored: &Value, wanted: &Value) -> bool {
 
 /// Endpoints and EndpointSlices for these servers. A slice holds one family and one port; that of the leader is called
 /// `kubernetes` as upstream's only one.
-fn desired(alive: &OrdSet<SocketAddr>, own: Option<SocketAddr>) -> (Value, Vec<Value>) {
-    let mut groups: OrdMap<(bool, u16), Vec<String>> = OrdMap::new();
+fn desired(alive: &BTreeSet<SocketAddr>, own: Option<SocketAddr>) -> (Value, Vec<Value>) {
+    let mut groups: BTreeMap<(bool, u16), Vec<String>> = BTreeMap::new();
     for address in alive {
         groups.entry((address.is_ipv6(), address.port())).or_default().push(address.ip().to_string());
     }
@@ -257,7 +256,7 @@ fn desired(alive: &OrdSet<SocketAddr>, own: Option<SocketAddr>) -> (Value, Vec<V
 mod tests {
     use super::*;
 
-    fn set(addresses: &[&str]) -> OrdSet<SocketAddr> {
+    fn set(addresses: &[&str]) -> BTreeSet<SocketAddr> {
         addresses.iter().map(|address| address.parse().unwrap()).collect()
     }
 

@@ -1,11 +1,11 @@
 //! The Services by which kube-prometheus finds schedulers and controller managers. They exist while the leader runs with
 //! an address for their ports, and list every member: a server that is down shows as a target that is down.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use coracle_apimachinery::client::Client;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::metrics::{CONTROLLER_MANAGER_PORT, SCHEDULER_PORT};
 use coracle_controller_runtime::Term;
 use coracle_raft::Node;
@@ -40,7 +40,7 @@ async fn run(client: Client, node: Node, ports_open: [bool; 2]) {
     }
 }
 
-async fn reconcile(client: &Client, servers: &OrdSet<IpAddr>, ports_open: [bool; 2]) -> anyhow::Result<()> {
+async fn reconcile(client: &Client, servers: &BTreeSet<IpAddr>, ports_open: [bool; 2]) -> anyhow::Result<()> {
     for ((job, port), is_open) in JOBS.into_iter().zip(ports_open) {
         for (path, object) in desired(job, port, servers) {
             match (get(client, &path).await?, is_open) {
@@ -55,7 +55,7 @@ async fn reconcile(client: &Client, servers: &OrdSet<IpAddr>, ports_open: [bool;
 }
 
 /// The Service and the Endpoints of a job, with their paths. The mirroring controller adds the EndpointSlices.
-fn desired(job: &str, port: u16, servers: &OrdSet<IpAddr>) -> [(String, Value); 2] {
+fn desired(job: &str, port: u16, servers: &BTreeSet<IpAddr>) -> [(String, Value); 2] {
     let name = format!("coracle-{job}");
     let path = |plural: &str| format!("/api/v1/namespaces/kube-system/{plural}/{name}");
     let metadata = json!({"name": name, "labels": {"app.kubernetes.io/name": job}});

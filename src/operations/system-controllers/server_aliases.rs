@@ -2,10 +2,10 @@
 //!
 //! Earlier releases ignore these records. An outdated one is harmless, because whoever dials it verifies the server's ID.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Gather;
 use coracle_auth::pki::server_name;
 use coracle_common::join::protocol::{ServerAlias, ServerAliases};
@@ -19,7 +19,7 @@ use crate::api_endpoints::{self, Absence};
 const PREFIX: &str = "/coracle/external-addresses/";
 
 /// The external addresses of the servers that have any, by ID.
-pub fn external(node: &Node) -> OrdMap<u64, Vec<SocketAddr>> {
+pub fn external(node: &Node) -> BTreeMap<u64, Vec<SocketAddr>> {
     let rows = Objects::new(node.store().clone()).records(PREFIX).unwrap_or_default();
     let id = |key: &[u8]| std::str::from_utf8(key.strip_prefix(PREFIX.as_bytes())?).ok().and_then(from_text);
     let addresses = |value: &[u8]| serde_json::from_slice::<Vec<SocketAddr>>(value).ok();

@@ -1,6 +1,7 @@
 //! No field is accepted and ignored: `tests/fields.txt` is checked against the schema, and against the tests that it names.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use coracle_schema::{Kind, TypeId};
 
 use super::named_tests::{code_of, is_in_identifier, read};
@@ -10,12 +11,12 @@ const ROOTS: [&str; 3] = ["PodSpec", "ServiceSpec", "PersistentVolumeSource"];
 
 /// `Type.field` of all that is reachable from the roots, except below the fields that `is_closed` names.
 /// Each comes with the names of the fields that hold its type.
-fn fields(is_closed: impl Fn(&str) -> bool) -> OrdMap<String, Vec<&'static str>> {
+fn fields(is_closed: impl Fn(&str) -> bool) -> BTreeMap<String, Vec<&'static str>> {
     let schema = coracle_schema::builtin();
-    let names: OrdMap<TypeId, &str> = schema.structs().map(|(_, name, id)| (id, name)).collect();
+    let names: BTreeMap<TypeId, &str> = schema.structs().map(|(_, name, id)| (id, name)).collect();
     let mut open: Vec<_> = names.iter().filter(|(_, name)| ROOTS.contains(name)).map(|(id, _)| (*id, None)).collect();
     assert_eq!(open.len(), ROOTS.len());
-    let mut found = OrdMap::<_, Vec<_>>::new();
+    let mut found = BTreeMap::<_, Vec<_>>::new();
     while let Some((id, parent)) = open.pop() {
         match schema.kind(id) {
             Kind::List | Kind::Map => open.extend(schema.item(id).map(|item| (item, parent))),
@@ -92,7 +93,7 @@ fn check_row(field: &str, kind: &str, test: &str, parents: &[&str]) -> Result<()
 }
 
 fn faults(table: &str) -> Vec<String> {
-    let (mut faults, mut rows) = (Vec::new(), OrdMap::new());
+    let (mut faults, mut rows) = (Vec::new(), BTreeMap::new());
     for line in table.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (field, rest) = line.split_once(' ').unwrap_or((line, ""));
         let (kind, test) = rest.trim().split_once(' ').unwrap_or_default();

@@ -1,9 +1,9 @@
 //! The metric `coracle_findings`. A scrape starts the checks, so a server that nobody scrapes does not run them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::metrics::Text;
 use coracle_common::findings::{Code, Finding};
 use coracle_status::checks::{self, Checks};
@@ -33,7 +33,7 @@ struct Shared {
 
 struct Counts {
     /// By code and severity.
-    findings: OrdMap<(String, &'static str), u64>,
+    findings: BTreeMap<(String, &'static str), u64>,
     unchecked: u64,
     at: Instant,
     cost: Duration,
@@ -85,8 +85,8 @@ impl Counts {
 fn count<'a>(
     of_servers: impl Iterator<Item = &'a Finding>,
     others: impl Iterator<Item = &'a Finding>,
-) -> OrdMap<(String, &'static str), u64> {
-    let (mut counts, mut foreign) = (OrdMap::new(), OrdSet::new());
+) -> BTreeMap<(String, &'static str), u64> {
+    let (mut counts, mut foreign) = (BTreeMap::new(), BTreeSet::new());
     for (finding, is_own) in
         of_servers.map(|one| (one, true)).chain(others.map(|one| (one, checks::is_first_hand(one))))
     {

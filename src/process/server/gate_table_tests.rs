@@ -1,6 +1,6 @@
 //! Every feature gate that is on in upstream has a verdict in `tests/gates.txt`, and the evidence of each verdict exists.
 
-use coracle_apimachinery::collections::OrdSet;
+use std::collections::BTreeSet;
 
 use super::named_tests::{code_of, read};
 
@@ -36,7 +36,7 @@ fn check_verdict(verdict: &str, evidence: &str) -> Result<(), String> {
 fn faults(table: &str, version: &str) -> Vec<String> {
     let mut lines = table.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let header = lines.next().unwrap_or_default();
-    let (mut faults, mut gates) = (Vec::new(), OrdSet::new());
+    let (mut faults, mut gates) = (Vec::new(), BTreeSet::new());
     for line in lines {
         let (gate, rest) = column(line);
         let (_stage, rest) = column(rest);

@@ -1,10 +1,10 @@
 //! The way to nodes that announce addresses of load balancers: over the links that serve `kubectl logs`.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::load_balancer::{ANNOUNCEMENTS_PATH, Announcements};
 use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_controllers::servicelb::LoadBalancers;
@@ -36,7 +36,7 @@ struct Nodes {
 }
 
 impl Nodes {
-    async fn request(&self, node: &str, addresses: Option<&OrdSet<IpAddr>>) -> Option<Announcements> {
+    async fn request(&self, node: &str, addresses: Option<&BTreeSet<IpAddr>>) -> Option<Announcements> {
         let link = self.links.get(node)?;
         let (request, body) = match addresses {
             Some(addresses) => (Request::put(ANNOUNCEMENTS_PATH), serde_json::to_vec(addresses).ok()?),
@@ -56,7 +56,7 @@ impl Announcers for Nodes {
     fn announce<'a>(
         &'a self,
         node: &'a str,
-        addresses: Option<&'a OrdSet<IpAddr>>,
+        addresses: Option<&'a BTreeSet<IpAddr>>,
     ) -> BoxFuture<'a, Option<Announcements>> {
         self.request(node, addresses).boxed()
     }

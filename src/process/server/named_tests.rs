@@ -1,6 +1,6 @@
 //! Finds the tests that `tests/fields.txt` and `tests/gates.txt` name, and the code that they run.
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) fn read(path: &str) -> Result<String, String> {
     std::fs::read_to_string(format!("{}/../../../{path}", env!("CARGO_MANIFEST_DIR")))
@@ -39,7 +39,7 @@ fn reachable_code(file: &str, test: &str) -> Result<String, String> {
     }
 
     let mut bodies = bodies(&lines);
-    let mut used = OrdSet::new();
+    let mut used = BTreeSet::new();
     let mut open = vec![test.to_owned()];
     let mut code = String::new();
     while let Some(name) = open.pop() {
@@ -57,8 +57,8 @@ fn reachable_code(file: &str, test: &str) -> Result<String, String> {
 }
 
 /// The text of each function and constant by its name. It relies on the layout that rustfmt gives them.
-fn bodies<'a>(lines: &[&'a str]) -> OrdMap<&'a str, String> {
-    let mut bodies = OrdMap::<_, String>::new();
+fn bodies<'a>(lines: &[&'a str]) -> BTreeMap<&'a str, String> {
+    let mut bodies = BTreeMap::<_, String>::new();
     for (start, line) in lines.iter().enumerate() {
         let mut words = line.split_whitespace().skip_while(|word| word.starts_with("pub") || *word == "async");
         let (Some(keyword), Some(rest)) = (words.next(), words.next()) else { continue };

@@ -11,7 +11,6 @@ use coracle_agent::Access;
 use coracle_agent::servers::{Dialer, NodeIdentity, ServerList, Servers};
 use coracle_apimachinery::client::{Client, PatchKind};
 use coracle_apimachinery::clock;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apiserver::ApiServer;
 use coracle_auth::Identity;
@@ -122,7 +121,7 @@ async fn label_role(client: Client, node: String, labels: BTreeMap<String, Strin
 async fn label_once(client: &Client, node: &str, labels: &BTreeMap<String, String>) -> anyhow::Result<bool> {
     let path = format!("/api/v1/nodes/{node}");
     let Some(object) = get(client, &path).await? else { return Ok(false) };
-    let missing: OrdMap<_, _> =
+    let missing: BTreeMap<_, _> =
         labels.iter().filter(|(key, _)| object["metadata"]["labels"].get(key.as_str()).is_none()).gather();
     if missing.is_empty() {
         return Ok(true);

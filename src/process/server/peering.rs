@@ -4,6 +4,7 @@
 //! back a server that lost its data or its incarnation of the cluster; `GET /coracle/v1/peer/state` reports how far everyone is;
 //! `GET /coracle/v1/peer/sealing-keys` gives a member the keys that it lacks to open the cluster's records. All demand the certificate of a server and work without a leader.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,7 +13,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::Backoff;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
@@ -239,7 +239,7 @@ pub(crate) fn saved_addresses(data_dir: &std::path::Path, server: Option<&String
 async fn announce_to_all(cluster: &Cluster, data_dir: &std::path::Path, resolver: &Resolver, server: Option<&String>) {
     let own = own_member(cluster);
     // Whoever is there now: a server that lost its data has another id than is remembered.
-    let mut known: OrdSet<SocketAddr> = cluster.members().iter().filter_map(|it| it.address.parse().ok()).gather();
+    let mut known: BTreeSet<SocketAddr> = cluster.members().iter().filter_map(|it| it.address.parse().ok()).gather();
     for name in saved_addresses(data_dir, server) {
         known.extend(resolver.resolve(&name).await.unwrap_or_default());
     }

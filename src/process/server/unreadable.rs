@@ -1,8 +1,8 @@
 //! Keeps a finding for each object that a reader in this process could not decode, until it changes or is deleted.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::reading::{Unreadable, unreadable};
 use coracle_apiserver::ApiServer;
 use coracle_common::findings::{Code, Finding, Findings, Reference};
@@ -53,7 +53,7 @@ pub(crate) fn remove_repeats(own: &[Finding], published: &mut Vec<Finding>) {
         Some(object) if finding.code == Code::ObjectUndecodable => Some(object.to_string()),
         _ => None,
     };
-    let mut seen: OrdSet<String> = own.iter().filter_map(subject).collect();
+    let mut seen: BTreeSet<String> = own.iter().filter_map(subject).collect();
     published.retain(|finding| subject(finding).is_none_or(|object| seen.insert(object)));
 }
 

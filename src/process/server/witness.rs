@@ -1,10 +1,10 @@
 //! `--witness`: a server that votes and keeps the log, but runs no controllers and takes no clients.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::ApiServer;
@@ -21,7 +21,7 @@ const NEED_NODES: [&str; 3] = ["certificates/rotation", "nodes/", "upgrade/"];
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The ids of the cluster's witnesses.
-pub(crate) fn all(node: &Node) -> OrdSet<u64> {
+pub(crate) fn all(node: &Node) -> BTreeSet<u64> {
     api_endpoints::absent(node)
         .into_iter()
         .filter(|(_, absence)| *absence == Absence::Witness)

@@ -79,7 +79,8 @@ fn the_page_of_the_migration_check_has_the_codes_of_the_check() {
     let page = Page::read("docs/migrate-check.md");
     let rows = page.rows("code");
     let documented: BTreeSet<&str> = rows.iter().flat_map(|row| row[0].split('`').skip(1).step_by(2)).collect();
-    let source: String = pages::program(&["src/machine/migrate", "src/machine/cli"]).into_iter().map(|(_, text)| text).collect();
+    let source: String =
+        pages::program(&["src/machine/migrate", "src/machine/cli"]).into_iter().map(|(_, text)| text).collect();
     let mut mistakes = Vec::new();
     for method in [".blocks(", ".differs(", ".unchanged("] {
         let literals = source.split(method).skip(1).filter_map(|rest| rest.trim_start().strip_prefix('"'));

@@ -1,13 +1,13 @@
 //! A new cluster for each object, on the calling thread, where the allocator counts. Its clock is paused, so a sleep ends only when
 //! every loop has done what it can.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use coracle_admission::Admission;
 use coracle_apimachinery::client::{ApiResult, Client, PatchKind};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apiserver::{ApiServer, Parts, client};
 use coracle_auth::Authorizer;
 use coracle_common::dns::resolve::Resolver;
@@ -175,7 +175,7 @@ fn plan(mut pod: Pod, shared: &ConfigMap) {
         pod = limits::stripped(&pod);
     }
     admission::shares_port(&pod, &pod);
-    let (node, mut budget, mut volumes) = (NodeFacts::default(), payload::budget(), OrdMap::new());
+    let (node, mut budget, mut volumes) = (NodeFacts::default(), payload::budget(), BTreeMap::new());
     let objects =
         payload::Objects { config_maps: [("shared".to_owned(), Some(shared.clone()))].into(), ..Default::default() };
     for volume in containers::spec(&pod).volumes.iter().flatten() {

@@ -1,13 +1,12 @@
 //! Requests to one endpoint of a registry: authorization, redirects, retries.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_apimachinery::client::Backoff;
-use coracle_apimachinery::collections::OrdMap;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Method, StatusCode};
 use parking_lot::Mutex;
@@ -37,7 +36,7 @@ type PauseKey = (String, Option<Credentials>, bool);
 
 /// Until when registries want no requests (`Retry-After`).
 #[derive(Debug, Default)]
-pub struct Pauses(Mutex<OrdMap<PauseKey, Instant>>);
+pub struct Pauses(Mutex<BTreeMap<PauseKey, Instant>>);
 
 impl Pauses {
     /// A limit that applies to HEAD also applies to GET.

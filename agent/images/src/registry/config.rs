@@ -1,11 +1,11 @@
 //! `registries.yaml`, as k3s spells it: mirrors, credentials and TLS of registries.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::regexp::{self, Regex, Steps};
 use coracle_http::addresses;
 use coracle_schema::text::parse_bool;
@@ -50,8 +50,8 @@ pub struct Endpoint {
 /// The checked file.
 #[derive(Debug, Default)]
 pub struct Config {
-    mirrors: OrdMap<String, CheckedMirror>,
-    hosts: OrdMap<String, (Option<Credentials>, Tls)>,
+    mirrors: BTreeMap<String, CheckedMirror>,
+    hosts: BTreeMap<String, (Option<Credentials>, Tls)>,
     /// What is ignored, and why. They hold no secrets.
     pub warnings: Vec<String>,
 }

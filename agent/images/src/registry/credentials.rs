@@ -1,13 +1,13 @@
 //! Credentials for registries and the images they fit, by the rules of the kubelet's keyring
 //! (`pkg/credentialprovider`).
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use coracle_apimachinery::collections::OrdMap;
 
 use crate::json::{self, Field};
 
@@ -52,7 +52,7 @@ pub enum CredentialsError {
 /// A docker configuration.
 #[derive(Default)]
 struct DockerConfig {
-    auths: OrdMap<String, Entry>,
+    auths: BTreeMap<String, Entry>,
 }
 
 impl Field for DockerConfig {
@@ -85,7 +85,7 @@ pub fn decode_auth(auth: &str) -> Option<Credentials> {
 
 /// Credentials by registry and path.
 #[derive(Debug, Clone, Default)]
-pub struct Keyring(OrdMap<String, Vec<Credentials>>);
+pub struct Keyring(BTreeMap<String, Vec<Credentials>>);
 
 impl Keyring {
     /// `kubernetes.io/dockerconfigjson`: `{"auths": {"host": {...}}}`.
@@ -118,7 +118,7 @@ impl Keyring {
         files.into_iter().find_map(read).unwrap_or_default()
     }
 
-    fn from_entries(entries: OrdMap<String, Entry>) -> Result<Self, CredentialsError> {
+    fn from_entries(entries: BTreeMap<String, Entry>) -> Result<Self, CredentialsError> {
         let mut keyring = Self::default();
         for (location, entry) in entries {
             let credentials = if entry.auth.is_empty() {

@@ -1,6 +1,7 @@
 //! Manifests and indexes, from registries and archives, and the search for this machine's image in them.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use http::header::ACCEPT;
 use http::{HeaderMap, HeaderValue};
 
@@ -51,7 +52,7 @@ pub struct Descriptor {
     pub digest: String,
     pub size: i64,
     pub platform: Option<Platform>,
-    pub annotations: OrdMap<String, String>,
+    pub annotations: BTreeMap<String, String>,
 }
 
 /// An image or an index. Its content decides which, because the media type is optional.

@@ -40,10 +40,10 @@ mod token;
 pub mod transport;
 mod yaml;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
-use coracle_apimachinery::collections::OrdMap;
 use parking_lot::Mutex;
 
 pub use credentials::{Credentials, Keyring};
@@ -94,7 +94,7 @@ pub struct Registries {
     providers: Providers,
     pauses: Arc<Pauses>,
     /// Connections and trusted certificates, as long as a pull needs them.
-    clients: Mutex<OrdMap<(Tls, bool), Weak<Clients>>>,
+    clients: Mutex<BTreeMap<(Tls, bool), Weak<Clients>>>,
 }
 
 /// One way to get an image: an endpoint, and whose credentials it is shown.

@@ -3,13 +3,12 @@
 //! Configuration and protocol are upstream's (`CredentialProviderConfig` of `kubelet.config.k8s.io/v1`,
 //! `credentialprovider.kubelet.k8s.io/v1`).
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::duration::parse_unsigned;
 use coracle_apimachinery::ordering::Gather;
 use coracle_schema::{text, yaml};
@@ -65,7 +64,7 @@ struct Answer {
     cache_key_type: String,
     cache_duration: Option<String>,
     #[serde(default)]
-    auth: Option<OrdMap<String, Login>>,
+    auth: Option<BTreeMap<String, Login>>,
 }
 
 #[derive(Deserialize)]
@@ -100,7 +99,7 @@ impl Providers {
     pub fn load(config: &Path, folder: &Path) -> Result<Self, String> {
         let Ok(entries) = fs::read_dir(config) else { return Self::load_file(config, folder) };
         let is_config = |path: &PathBuf| path.is_file() && text::has_extension(path, &["json", "yaml", "yml"]);
-        let files: OrdSet<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_config).gather();
+        let files: BTreeSet<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_config).gather();
         if files.is_empty() {
             return Err(format!("{}: the directory has no *.json, *.yaml or *.yml", config.display()));
         }

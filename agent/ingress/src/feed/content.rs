@@ -1,7 +1,8 @@
 //! Which objects and fields a proxy gets. `grants` withholds their credentials from most nodes.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::json::items;
 use coracle_common::findings::Finding;
 use coracle_common::ingress::NAMESPACE;
@@ -23,12 +24,12 @@ const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 #[derive(Default)]
 pub(super) struct Content {
     pub is_enabled: bool,
-    ids: OrdMap<Origin, Id>,
+    ids: BTreeMap<Origin, Id>,
     whole: Ledger,
     placeholders: Ledger,
-    refused: OrdMap<Origin, &'static Limit>,
+    refused: BTreeMap<Origin, &'static Limit>,
     /// By namespace, the objects that lack even their placeholder. Its Services are withheld then, which closes all its routes.
-    missing: OrdMap<String, OrdSet<Origin>>,
+    missing: BTreeMap<String, BTreeSet<Origin>>,
 }
 
 impl Content {
@@ -37,14 +38,14 @@ impl Content {
         &mut self,
         objects: &mut Objects,
         references: &References,
-        touched: &mut OrdSet<Origin>,
-    ) -> OrdMap<String, Option<Bytes>> {
+        touched: &mut BTreeSet<Origin>,
+    ) -> BTreeMap<String, Option<Bytes>> {
         // Without the Service ingress is disabled, and Ingresses of the alias classes belong to another controller.
         let is_enabled = objects.get(Kind::Service, &coracle_ingress_state::service::name()).is_some();
         if std::mem::replace(&mut self.is_enabled, is_enabled) != is_enabled {
             touched.extend(objects.origins().into_iter().chain(references.all()));
         }
-        let (mut lines, mut stale) = (OrdMap::new(), touched.clone());
+        let (mut lines, mut stale) = (BTreeMap::new(), touched.clone());
         while !stale.is_empty() {
             while let Some(origin) = stale.pop_first() {
                 let (key, namespace) = (key(&resource(origin.kind), &origin.name), &origin.name.namespace);

@@ -1,5 +1,6 @@
 //! Keeps the lines of Secrets restricted to their present holders. It exists only once a node reads the feed that does not hold all.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,6 @@ use bytes::Bytes;
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::resource::ENDPOINT_SLICES;
 use coracle_apimachinery::client::watch::Target;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_common::findings::Finding;
 use coracle_common::ingress::NODE_LABEL;
 use coracle_routes::table::{Name, Origin};
@@ -36,7 +36,7 @@ pub(super) struct Grants {
     needs: Option<Needs>,
     placements: Listed<Placement>,
     /// The whole line of each object that can be withheld, and that of its public part unless all of it is public.
-    secrets: OrdMap<Name, (Bytes, Option<Bytes>)>,
+    secrets: BTreeMap<Name, (Bytes, Option<Bytes>)>,
     decision: Decision,
     /// Whether the holders must be decided again.
     pub is_stale: bool,
@@ -52,7 +52,7 @@ impl Grants {
             uses,
             needs: None,
             placements: Listed::new(client, Target::all(ENDPOINT_SLICES.collection("")), read).await,
-            secrets: OrdMap::new(),
+            secrets: BTreeMap::new(),
             decision: Decision::default(),
             is_stale: true,
             next_decision: Instant::now(),
@@ -78,7 +78,7 @@ impl Grants {
         self.uses.compiler.is_behind()
     }
 
-    pub(super) fn compile(&mut self, objects: &mut Objects, changed: &OrdSet<Origin>) {
+    pub(super) fn compile(&mut self, objects: &mut Objects, changed: &BTreeSet<Origin>) {
         if changed.is_empty() && !self.is_behind() {
             return;
         }
@@ -93,8 +93,11 @@ impl Grants {
         secrets: Vec<(Name, Option<Bytes>)>,
         selection: &Selection<'_>,
     ) -> Vec<(String, Option<Line>)> {
-        let mut changed =
-            if self.is_stale && Instant::now() >= self.next_decision { self.decide(selection) } else { OrdSet::new() };
+        let mut changed = if self.is_stale && Instant::now() >= self.next_decision {
+            self.decide(selection)
+        } else {
+            BTreeSet::new()
+        };
         for (name, line) in secrets {
             self.secrets.remove(&name);
             self.secrets.extend(line.map(|line| (name.clone(), (line.clone(), public_line(&name, &line)))));
@@ -113,7 +116,7 @@ impl Grants {
     }
 
     /// Returns the Secrets whose holders have changed.
-    fn decide(&mut self, selection: &Selection<'_>) -> OrdSet<Name> {
+    fn decide(&mut self, selection: &Selection<'_>) -> BTreeSet<Name> {
         let (begin, is_upgrading) = (Instant::now(), self.authority.is_upgrading());
         let needs = self.needs.get_or_insert_with(|| self.uses.needs());
         let decided = holders::decide(needs, self.placements.all.values(), selection, is_upgrading);

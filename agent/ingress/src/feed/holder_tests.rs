@@ -1,11 +1,11 @@
 //! Which node gets which Secret.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use coracle_apimachinery::client::watch::RawObject;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_ingress_state::report::NodeReport;
 use coracle_routes::table::Name;
 use coracle_routes::withheld::{Credentials, public_part};
@@ -112,7 +112,7 @@ pub(super) fn holders(
     uses.update(&mut objects, &all);
     let place = |name: &&str| Placement { service: Name::new("shop", name), nodes: [(*name).to_owned()].into() };
     let placements: Vec<Placement> = services.iter().map(place).collect();
-    let nodes: OrdMap<Name, Node> = nodes.into_iter().map(|(name, node)| (Name::new("", name), node)).collect();
+    let nodes: BTreeMap<Name, Node> = nodes.into_iter().map(|(name, node)| (Name::new("", name), node)).collect();
     let decided = decide(&uses.needs(), placements.iter(), &Selection::new(&nodes, None), is_upgrading);
     let mark = |secret| if decided.unheld.contains(secret) { " unheld" } else { "" };
     let all = decided.holders.iter();
@@ -198,7 +198,7 @@ fn a_node_without_secrets_compiles_the_same_routes_and_sees_what_it_lacks() {
             );
             for route in site.hosts.iter().flat_map(|host| &host.rules).map(|rule| &rule.route) {
                 let Credentials { all, withheld } = Credentials::of(&route.filters, &route.backends);
-                assert_eq!(withheld, if is_withheld { all.clone() } else { OrdSet::new() });
+                assert_eq!(withheld, if is_withheld { all.clone() } else { BTreeSet::new() });
                 lines.push(format!("{} {} {all:?}", route.origin.name, route.backends.len()));
             }
         }

@@ -2,8 +2,9 @@
 //!
 //! Nothing that a node writes gives it a Secret: the cluster binds pods to nodes, and static pods do not count.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_apimachinery::client::watch::RawObject;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_routes::table::Name;
 use serde::Deserialize;
 
@@ -19,21 +20,21 @@ const NAMED_MAX: usize = 8;
 pub(super) struct Placement {
     pub service: Name,
     /// Those with a pod of the Service, ready or not.
-    pub nodes: OrdSet<String>,
+    pub nodes: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Holders {
-    pub all: OrdSet<String>,
+    pub all: BTreeSet<String>,
     /// Those to which others pass clients on.
     pub named: Vec<String>,
 }
 
 #[derive(Default)]
 pub(super) struct Decision {
-    pub holders: OrdMap<Name, Holders>,
+    pub holders: BTreeMap<Name, Holders>,
     /// The Secrets of routes for which no proxy is entitled to them.
-    pub unheld: OrdSet<Name>,
+    pub unheld: BTreeSet<Name>,
 }
 
 #[derive(Deserialize)]
@@ -87,9 +88,9 @@ pub(super) fn decide<'a>(
     selection: &Selection<'_>,
     is_upgrading: bool,
 ) -> Decision {
-    let mut by_service = OrdMap::<&Name, Vec<&String>>::new();
+    let mut by_service = BTreeMap::<&Name, Vec<&String>>::new();
     placements.for_each(|placement| by_service.entry(&placement.service).or_default().extend(&placement.nodes));
-    let nodes_of = |services: &mut dyn Iterator<Item = &Option<Name>>| -> OrdSet<String> {
+    let nodes_of = |services: &mut dyn Iterator<Item = &Option<Name>>| -> BTreeSet<String> {
         services.flatten().filter_map(|service| by_service.get(service)).flatten().copied().cloned().collect()
     };
     let (mut decision, has_complete_proxy) = (Decision::default(), selection.has_complete_proxy());

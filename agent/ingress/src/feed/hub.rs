@@ -1,5 +1,6 @@
 //! One set of watches for all nodes that read the feed from this server.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -8,7 +9,6 @@ use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, NODES};
 use coracle_apimachinery::client::watch::{Target, Watcher};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_common::findings::{Code, Findings};
 use coracle_ingress_state::{Source, blocking, service};
 use coracle_proxy::Peer;
@@ -85,13 +85,13 @@ struct Publisher {
     slices: Watcher,
     endpoints: Endpoints,
     /// The Services whose endpoints are sent.
-    backends: OrdSet<Name>,
+    backends: BTreeSet<Name>,
     nodes: Listed<Node>,
     /// As they were last sent.
-    peers: OrdMap<String, Peer>,
+    peers: BTreeMap<String, Peer>,
     grants: Option<Grants>,
     /// Lines of a run that failed, which the first commit replaces.
-    stale: OrdSet<String>,
+    stale: BTreeSet<String>,
 }
 
 /// The inputs that have changed.
@@ -142,8 +142,8 @@ impl Publisher {
             source: Source::new(client.clone()),
             stale: shared.keys(),
             content: Content::default(),
-            backends: OrdSet::new(),
-            peers: OrdMap::new(),
+            backends: BTreeSet::new(),
+            peers: BTreeMap::new(),
             grants: None,
             client,
             authority,
@@ -187,7 +187,7 @@ impl Publisher {
     fn commit(&mut self, news: News, begins_grants: bool) {
         let mut changes = if news.objects || begins_grants { self.object_lines(begins_grants) } else { Vec::new() };
         if let Some(grants) = self.grants.as_mut().filter(|grants| grants.is_behind() && self.source.is_settled()) {
-            blocking(true, || grants.compile(self.source.objects_mut(), &OrdSet::new()));
+            blocking(true, || grants.compile(self.source.objects_mut(), &BTreeSet::new()));
         }
         let changed = std::mem::take(&mut self.endpoints.changed);
         let backends = changed.intersection(&self.backends);
@@ -247,11 +247,11 @@ impl Publisher {
     /// Every line that may hold a credential leaves this function with a restriction.
     fn restrict(&mut self, changes: Vec<(String, Option<Bytes>)>) -> Vec<(String, Option<Line>)> {
         let (mut lines, mut secrets) = (Vec::new(), Vec::new());
-        let kinds: OrdMap<String, Kind> = kinds().map(|kind| (resource(kind), kind)).collect();
+        let kinds: BTreeMap<String, Kind> = kinds().map(|kind| (resource(kind), kind)).collect();
         for (key, text) in changes {
             match split_key(&key).and_then(|(resource, name)| withheld::secret_name(*kinds.get(resource)?, &name)) {
                 Some(name) if self.grants.is_some() => secrets.push((name, text)),
-                Some(_) => lines.push((key, text.map(|text| Line::restricted(text, OrdSet::new(), Bytes::new())))),
+                Some(_) => lines.push((key, text.map(|text| Line::restricted(text, BTreeSet::new(), Bytes::new())))),
                 None => lines.push((key, text.map(Line::from))),
             }
         }

@@ -1,10 +1,9 @@
 //! The present lines of a feed, and the position of each reader in them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
 
@@ -28,7 +27,7 @@ pub enum Audience {
 pub(super) struct Line {
     text: Bytes,
     /// The nodes that get `text`, and the text for the others.
-    restriction: Option<Arc<(OrdSet<String>, Bytes)>>,
+    restriction: Option<Arc<(BTreeSet<String>, Bytes)>>,
 }
 
 /// The key, the earlier line and the new one of each change.
@@ -36,7 +35,7 @@ type Commit = Arc<[(String, Line, Line)]>;
 
 pub(super) struct Shared {
     /// Locked while a commit is sent, so that a new reader gets each change once.
-    lines: Mutex<OrdMap<String, Line>>,
+    lines: Mutex<BTreeMap<String, Line>>,
     commits: broadcast::Sender<Commit>,
     is_complete: watch::Sender<bool>,
     /// Whether an [`Audience::Node`] has begun to read.
@@ -55,7 +54,7 @@ pub(crate) struct Reader {
 }
 
 impl Line {
-    pub(super) fn restricted(text: Bytes, holders: OrdSet<String>, for_others: Bytes) -> Self {
+    pub(super) fn restricted(text: Bytes, holders: BTreeSet<String>, for_others: Bytes) -> Self {
         Self { text, restriction: Some(Arc::new((holders, for_others))) }
     }
 
@@ -84,7 +83,7 @@ impl Shared {
         }
     }
 
-    pub(super) fn keys(&self) -> OrdSet<String> {
+    pub(super) fn keys(&self) -> BTreeSet<String> {
         self.lines.lock().keys().cloned().collect()
     }
 

@@ -1,25 +1,26 @@
 //! What the feed keeps of the objects of one collection.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::{Event, RawObject, Target, Watcher};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_routes::table::Name;
 
 type Read<T> = Box<dyn Fn(&RawObject) -> Option<T> + Send>;
 
 pub(super) struct Listed<T> {
-    pub all: OrdMap<Name, T>,
+    pub all: BTreeMap<Name, T>,
     watcher: Watcher,
     read: Read<T>,
     /// What the list in progress has not shown yet; `None` between lists.
-    unseen: Option<OrdSet<Name>>,
+    unseen: Option<BTreeSet<Name>>,
 }
 
 impl<T: PartialEq> Listed<T> {
     /// Returns after the first list.
     pub(super) async fn new(client: Client, target: Target, read: Read<T>) -> Self {
         let watcher = Watcher::new(client, target);
-        let mut listed = Self { all: OrdMap::new(), watcher, read, unseen: Some(OrdSet::new()) };
+        let mut listed = Self { all: BTreeMap::new(), watcher, read, unseen: Some(BTreeSet::new()) };
         listed.changed().await;
         listed
     }

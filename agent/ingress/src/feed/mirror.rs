@@ -1,8 +1,8 @@
 //! A proxy's copy of the feed.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_proxy::Peer;
 use coracle_routes::table::{Name, Origin, Target};
 use coracle_routes::{Difference, Objects};
@@ -13,13 +13,13 @@ use super::{COMMIT, ENDPOINTS, HOLDERS, PEERS, RESET, key, kinds, resource, spli
 /// What differs from the previous commit.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Changes {
-    pub objects: OrdSet<Origin>,
+    pub objects: BTreeSet<Origin>,
     /// An empty list is a port that has lost its endpoints.
-    pub endpoints: OrdMap<Target, Vec<SocketAddr>>,
+    pub endpoints: BTreeMap<Target, Vec<SocketAddr>>,
     /// By node.
-    pub peers: OrdMap<String, Option<Peer>>,
+    pub peers: BTreeMap<String, Option<Peer>>,
     /// By Secret. `None` is one that this node no longer lacks.
-    pub holders: OrdMap<Name, Option<Vec<String>>>,
+    pub holders: BTreeMap<Name, Option<Vec<String>>>,
 }
 
 /// The map. It is consistent only right after a commit.
@@ -27,12 +27,12 @@ pub(crate) struct Changes {
 pub(crate) struct Mirror {
     pub objects: Objects,
     /// As JSON.
-    endpoints: OrdMap<Name, Box<str>>,
+    endpoints: BTreeMap<Name, Box<str>>,
     /// The keys of peers and holders.
-    directions: OrdSet<String>,
+    directions: BTreeSet<String>,
     pub is_consistent: bool,
     /// What has not been sent since the last `reset`.
-    unseen: OrdSet<String>,
+    unseen: BTreeSet<String>,
     changes: Changes,
 }
 
@@ -101,7 +101,7 @@ impl Mirror {
         if previous.as_deref() == json {
             return;
         }
-        let ports = |json: Option<&str>| -> OrdMap<String, Vec<SocketAddr>> {
+        let ports = |json: Option<&str>| -> BTreeMap<String, Vec<SocketAddr>> {
             json.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default()
         };
         let lost = ports(previous.as_deref()).into_keys().map(|name| (name, Vec::new()));

@@ -1,9 +1,9 @@
 //! The nodes as holders of Secrets and as peers of each other's proxies.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use coracle_apimachinery::client::watch::RawObject;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_common::ingress::{holds_all_secrets, is_selected};
 use coracle_ingress_state::report::NodeReport;
 use coracle_network::overlay::plan::overlay_address;
@@ -67,13 +67,13 @@ impl Node {
 
 /// The nodes that may run a proxy, by name.
 pub(super) struct Selection<'a> {
-    nodes: OrdMap<&'a str, &'a Node>,
+    nodes: BTreeMap<&'a str, &'a Node>,
     /// The node of this server is about to register.
     expects_server: bool,
 }
 
 impl<'a> Selection<'a> {
-    pub(super) fn new(all: &'a OrdMap<Name, Node>, own_node: Option<&str>) -> Self {
+    pub(super) fn new(all: &'a BTreeMap<Name, Node>, own_node: Option<&str>) -> Self {
         let is_any_true = all.values().any(|node| node.label.as_deref() == Some("true"));
         let selected = all.iter().filter(|(_, node)| is_selected(node.label.as_deref(), is_any_true));
         Self {
@@ -82,7 +82,7 @@ impl<'a> Selection<'a> {
         }
     }
 
-    pub(super) fn peers(&self) -> OrdMap<String, Peer> {
+    pub(super) fn peers(&self) -> BTreeMap<String, Peer> {
         let peer = |node: &Node| {
             let report = node.report.as_ref()?;
             // The link names the client's port, so any port will do. Firewalls most often admit these two.
@@ -104,7 +104,7 @@ impl<'a> Selection<'a> {
         self.nodes.iter().filter(|(_, node)| node.has_proxy()).map(|(name, _)| *name)
     }
 
-    pub(super) fn has_proxy_among(&self, names: &OrdSet<String>) -> bool {
+    pub(super) fn has_proxy_among(&self, names: &BTreeSet<String>) -> bool {
         names.iter().filter_map(|name| self.nodes.get(name.as_str())).any(|node| node.has_proxy())
     }
 

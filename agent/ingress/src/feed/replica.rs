@@ -1,12 +1,12 @@
 //! An agent's copy of the feed, from which its proxy reads. It lets the node replace the endpoints, and start a proxy without a server.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::watch::Event;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_ingress_state::service;
 use coracle_network::autonomy::Slices;
 use coracle_network::detours::PodRanges;
@@ -24,16 +24,16 @@ use super::{COMMIT, ENDPOINTS, RESET, key, resource, split_key, split_line};
 pub(crate) struct Uncommitted {
     line: Vec<u8>,
     is_reset: bool,
-    changes: OrdMap<String, Option<Bytes>>,
+    changes: BTreeMap<String, Option<Bytes>>,
 }
 
 pub(crate) struct Replica {
     /// As of the last commit; `None` before the first.
-    lines: Option<OrdMap<String, Bytes>>,
+    lines: Option<BTreeMap<String, Bytes>>,
     /// Replaces the endpoints in `lines`.
     local: Option<Endpoints>,
     /// The lines of the Services with endpoints that this node may reach by detours. They precede both.
-    detoured: OrdMap<Name, Option<Bytes>>,
+    detoured: BTreeMap<Name, Option<Bytes>>,
     /// An address outside these ranges reaches the proxy only through `detoured`, however early the feed brings it.
     pod_ranges: Option<PodRanges>,
     output: Arc<Shared>,
@@ -55,7 +55,7 @@ pub async fn secret_names(mut feed: Body) -> Option<Vec<String>> {
 
 impl Replica {
     pub(crate) fn new() -> Self {
-        Self { lines: None, local: None, detoured: OrdMap::new(), pod_ranges: None, output: Arc::new(Shared::new()) }
+        Self { lines: None, local: None, detoured: BTreeMap::new(), pod_ranges: None, output: Arc::new(Shared::new()) }
     }
 
     pub(crate) fn is_complete(&self) -> bool {
@@ -83,7 +83,7 @@ impl Replica {
                 has_objects |= stream.changes.keys().any(|key| is_object(key));
                 self.commit(std::mem::take(&mut stream.changes));
             } else if line == RESET {
-                (stream.changes, stream.is_reset) = (OrdMap::new(), true);
+                (stream.changes, stream.is_reset) = (BTreeMap::new(), true);
             } else if let Some(key) = line.strip_prefix("- ") {
                 stream.changes.insert(key.trim_end().to_owned(), None);
             } else if let Some((key, _)) = split_line(&line) {
@@ -93,7 +93,7 @@ impl Replica {
         has_objects
     }
 
-    fn commit(&mut self, mut changes: OrdMap<String, Option<Bytes>>) {
+    fn commit(&mut self, mut changes: BTreeMap<String, Option<Bytes>>) {
         let lines = self.lines.get_or_insert_default();
         for (key, line) in &changes {
             match line {
@@ -171,7 +171,7 @@ impl Replica {
 /// A line of endpoints without the addresses outside `ranges`.
 fn within(ranges: &PodRanges, key: &str, line: Bytes) -> Option<Bytes> {
     let (_, json) = split_line(str::from_utf8(&line).ok()?)?;
-    let mut ports: OrdMap<String, Vec<SocketAddr>> = serde_json::from_str(json).ok()?;
+    let mut ports: BTreeMap<String, Vec<SocketAddr>> = serde_json::from_str(json).ok()?;
     let is_within = |address: &SocketAddr| ranges.contains(address.ip());
     if ports.values().flatten().all(is_within) {
         return Some(line);

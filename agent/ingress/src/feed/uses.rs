@@ -2,7 +2,8 @@
 //!
 //! It is read from the table that the proxies compile, so default, wildcard and generated certificates count where they are served.
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_proxy::Proxy;
 use coracle_routes::filter::Filter;
 use coracle_routes::table::{Backend, Change, Host, Name, Origin, Site, Table, Target};
@@ -11,7 +12,7 @@ use coracle_routes::{Compiler, Objects, Options};
 
 /// For the Secrets that are needed together, the Services behind them. `None` is a route without one, or with a backend outside the
 /// cluster. An empty set is a default certificate that no route uses.
-pub(super) type Needs = OrdMap<Vec<Name>, OrdSet<Option<Name>>>;
+pub(super) type Needs = BTreeMap<Vec<Name>, BTreeSet<Option<Name>>>;
 
 pub(super) struct Uses {
     pub compiler: Compiler,
@@ -35,7 +36,7 @@ impl Uses {
     }
 
     /// Returns whether the table has changed.
-    pub(super) fn update(&mut self, objects: &mut Objects, changed: &OrdSet<Origin>) -> bool {
+    pub(super) fn update(&mut self, objects: &mut Objects, changed: &BTreeSet<Origin>) -> bool {
         let Self { compiler, table, handshakes } = self;
         let mut is_changed = false;
         handshakes.change_table(|apply| {
@@ -81,7 +82,7 @@ impl Uses {
             backends: &stream.backends,
             ends_tls: stream.terminate,
         });
-        let (wider, mut by_host) = (site.host.covering(), OrdMap::new());
+        let (wider, mut by_host) = (site.host.covering(), BTreeMap::new());
         for one in rules.chain(streams).filter(|one| !one.is_closed()) {
             let services = || one.services().chain(one.backends.is_empty().then_some(None));
             let mut add = |secrets: Vec<Name>| needs.entry(secrets).or_default().extend(services());

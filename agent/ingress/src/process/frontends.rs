@@ -1,9 +1,9 @@
 //! The addresses of the Services that lead to the proxies.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use coracle_apimachinery::address::parse_ip;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::json::items;
 use coracle_common::ingress::{NAMESPACE, SERVICE};
@@ -13,11 +13,11 @@ use coracle_routes::table::Origin;
 use coracle_routes::{Kind, Objects};
 
 /// `None` unless they may differ after these changes.
-pub(super) fn after(objects: &Objects, changed: &OrdSet<Origin>) -> Option<OrdSet<SocketAddr>> {
+pub(super) fn after(objects: &Objects, changed: &BTreeSet<Origin>) -> Option<BTreeSet<SocketAddr>> {
     changed
         .iter()
         .find(|origin| matches!(origin.kind, Kind::Service | Kind::Settings) && origin.name.namespace == NAMESPACE)?;
-    let (mut all, leading) = (OrdSet::new(), services::leading(objects));
+    let (mut all, leading) = (BTreeSet::new(), services::leading(objects));
     for name in objects.names(Kind::Service).filter(|name| name.namespace == NAMESPACE) {
         let Some(service) = objects.get(Kind::Service, name) else { continue };
         if name.name != SERVICE && service["metadata"]["labels"][SERVICE_LABEL].is_null() && !leading.contains(&service)

@@ -1,12 +1,12 @@
 //! The loop of the process: applies the feed and the agent's messages to the proxy, which serves on threads of its own.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_network::proxy::stranded::Fate;
 use coracle_proxy::{Options, Proxy, Serving};
 use coracle_routes::Compiler;
@@ -45,7 +45,7 @@ struct Process {
     feed: Option<Lines<BufReader<UnixStream>>>,
     mirror: Mirror,
     is_ready: bool,
-    ports: OrdMap<u16, Port>,
+    ports: BTreeMap<u16, Port>,
     /// One task for each listener that drains. Closed when the process is to exit after them.
     draining: TaskTracker,
 }
@@ -90,7 +90,7 @@ pub(super) async fn run(launch: Launch, inherited: Inherited, release_memory: fn
         feed: None,
         mirror: Mirror::default(),
         is_ready: false,
-        ports: OrdMap::new(),
+        ports: BTreeMap::new(),
         draining: TaskTracker::new(),
     };
     loop {

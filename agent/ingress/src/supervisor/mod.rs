@@ -23,13 +23,13 @@ mod relay;
 mod report;
 mod worker;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::{Backoff, Client};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::instance::Instance;
@@ -183,13 +183,13 @@ impl Supervisor {
     /// Takes over the processes and sockets of earlier agents.
     async fn adopt(&mut self) {
         let (generations, recorded) = self.directory.existing();
-        let mut served = OrdSet::new();
+        let mut served = BTreeSet::new();
         for generation in generations {
             let connected = Worker::connect(&self.config, &self.directory, &self.credential, generation).await;
             let Ok((worker, sockets)) = connected else { continue };
             let adopted =
                 sockets.into_iter().filter_map(|(port, sockets)| self.ports.adopt(port, sockets).then_some(port));
-            let adopted: OrdSet<u16> = adopted.gather();
+            let adopted: BTreeSet<u16> = adopted.gather();
             match &recorded {
                 Some((current, fingerprint)) if *current == generation => {
                     self.is_up_to_date = *fingerprint == directory::fingerprint(&self.settings());
@@ -265,7 +265,7 @@ impl Supervisor {
         deadlines.into_iter().flatten().min()
     }
 
-    fn reconcile_ports(&mut self, wanted: &OrdSet<u16>, now: Instant) -> Option<Instant> {
+    fn reconcile_ports(&mut self, wanted: &BTreeSet<u16>, now: Instant) -> Option<Instant> {
         let local: Vec<IpAddr> = coracle_host::addresses::of_links().into_iter().map(|(_, ip)| ip).collect();
         let is_down = self.current.is_none() && now >= self.since + SUCCESSOR_TIMEOUT;
         let (view, pods) = (self.view.borrow(), self.pods.as_ref()?);

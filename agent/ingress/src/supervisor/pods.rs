@@ -2,19 +2,20 @@
 //!
 //! The watch sees a pod when the kubelet does, so a port is free long before the pod's containers start.
 
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::resource::PODS;
 use coracle_apimachinery::client::watch::{Event, RawObject, Target, Watcher};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::json::{self, items};
 use serde_json::Value;
 
 pub(super) struct PodPorts {
     watcher: Watcher,
     /// By `namespace/name`; `None` until the first list has ended.
-    ports: Option<OrdMap<String, Vec<u16>>>,
+    ports: Option<BTreeMap<String, Vec<u16>>>,
     /// The list in progress.
-    listed: Option<OrdMap<String, Vec<u16>>>,
+    listed: Option<BTreeMap<String, Vec<u16>>>,
 }
 
 impl PodPorts {
@@ -43,7 +44,7 @@ impl PodPorts {
         loop {
             let (object, ports) = match self.watcher.next().await {
                 Event::Restarted => {
-                    self.listed = Some(OrdMap::new());
+                    self.listed = Some(BTreeMap::new());
                     continue;
                 }
                 Event::Synced => {

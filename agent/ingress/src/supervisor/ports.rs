@@ -1,11 +1,11 @@
 //! Which ports the proxy may take, and their sockets.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::load_balancer::MACHINE_TCP_PORTS;
 use coracle_ingress_state::report::NodeReport;
 use coracle_ingress_state::service::PORTS_MAX;
@@ -41,9 +41,9 @@ pub(super) struct Outcome {
 
 /// Dropping it closes only the agent's copies of the sockets.
 pub(super) struct Ports {
-    open: OrdMap<u16, Vec<OwnedFd>>,
+    open: BTreeMap<u16, Vec<OwnedFd>>,
     /// When each port was last seen with a host process. Read from `file` on first use.
-    of_host: Option<OrdMap<u16, Instant>>,
+    of_host: Option<BTreeMap<u16, Instant>>,
     file: PathBuf,
     /// The ports of entry points, which only the administrator can add.
     pub declared: Vec<u16>,
@@ -83,7 +83,7 @@ fn close(sockets: &[OwnedFd]) {
 impl Ports {
     /// `file` remembers the ports of host processes across a reboot.
     pub(super) fn new(file: PathBuf) -> Self {
-        Self { open: OrdMap::new(), of_host: None, file, declared: Vec::new() }
+        Self { open: BTreeMap::new(), of_host: None, file, declared: Vec::new() }
     }
 
     pub(super) fn open(&self) -> Vec<u16> {
@@ -118,7 +118,7 @@ impl Ports {
     /// Closes what is not wanted or has an `obstacle`, and opens the rest if `may_open`.
     pub(super) fn reconcile(
         &mut self,
-        wanted: &OrdSet<u16>,
+        wanted: &BTreeSet<u16>,
         obstacle: &dyn Fn(u16) -> Option<String>,
         may_open: bool,
         now: Instant,
@@ -168,7 +168,7 @@ impl Ports {
     }
 }
 
-fn take(port: u16, of_host: &mut OrdMap<u16, Instant>, now: Instant) -> Result<Vec<OwnedFd>, String> {
+fn take(port: u16, of_host: &mut BTreeMap<u16, Instant>, now: Instant) -> Result<Vec<OwnedFd>, String> {
     let is_recent = of_host.get(&port).is_some_and(|seen| now < *seen + HOST_GRACE_PERIOD);
     let listen = |sockets: Vec<OwnedFd>| {
         sockets.iter().try_for_each(|socket| socket::listen(socket, Backlog::MAXALLOWABLE)).map(|()| sockets)

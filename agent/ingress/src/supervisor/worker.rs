@@ -1,10 +1,10 @@
 //! The connection to one proxy process. Whatever the process sends or omits costs the agent a bounded amount.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_ingress_state::service::PORTS_MAX;
 use coracle_tasks::Task;
 use tokio::net::UnixStream;
@@ -56,10 +56,10 @@ impl Worker {
         directory: &Directory,
         credential: &Credential,
         generation: u64,
-    ) -> io::Result<(Self, OrdMap<u16, Vec<OwnedFd>>)> {
+    ) -> io::Result<(Self, BTreeMap<u16, Vec<OwnedFd>>)> {
         let greeting = async {
             let mut link = Link::new(UnixStream::connect(directory.socket(generation)).await?);
-            let mut ports = OrdMap::new();
+            let mut ports = BTreeMap::new();
             loop {
                 match link.receive().await {
                     Some((Message::Greeted { passes_on }, _)) => return Ok((link, ports, passes_on)),

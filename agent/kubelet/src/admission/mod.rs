@@ -21,7 +21,8 @@ pub mod sysctl;
 #[cfg(test)]
 mod tests;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::resource::{self, PodResources, ResourceList, is_extended};
 use coracle_apimachinery::selector::{Labels, node::admits_node};
@@ -157,7 +158,7 @@ pub(crate) fn amount(list: &ResourceList, name: &str) -> i128 {
 }
 
 /// What a pod takes of each resource, overhead included, in the unit of [`amount`]. What its ResourceClaim provides is not the node's.
-fn requests(pod: &Pod) -> OrdMap<String, i128> {
+fn requests(pod: &Pod) -> BTreeMap<String, i128> {
     let mut list = PodResources::from_spec(containers::spec(pod)).with_defaults().requests();
     for claimed in device_claim::extended_requests(pod).iter().filter(|one| is_extended(&one.resource_name)) {
         list.remove(&claimed.resource_name);
@@ -206,7 +207,7 @@ pub(crate) fn shortages(pod: &Pod, others: &[&Pod], allocatable: &ResourceList) 
 /// Whether two pods want one host port: the same protocol and number, unless on different addresses.
 pub fn shares_port(pod: &Pod, other: &Pod) -> bool {
     let everywhere = |ip: &str| ip.is_empty() || ip == "0.0.0.0" || ip == "::";
-    let mut wanted: OrdMap<(u16, u8), OrdSet<String>> = OrdMap::new();
+    let mut wanted: BTreeMap<(u16, u8), BTreeSet<String>> = BTreeMap::new();
     for port in config::host_ports(pod) {
         let ip = if everywhere(&port.host_ip) { String::new() } else { port.host_ip };
         wanted.entry((port.host_port, port.protocol as u8)).or_default().insert(ip);

@@ -1,6 +1,7 @@
 //! Which pods end so that a critical one fits: as few Guaranteed ones as possible, then as few Burstable, then BestEffort ones.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::qos::QosClass;
 use coracle_common::pod::containers;
 use coracle_runtime::qos;
@@ -10,7 +11,7 @@ use super::{Shortage, requests};
 use crate::eviction::rank;
 
 /// Amounts by resource.
-type Amounts = OrdMap<String, i128>;
+type Amounts = BTreeMap<String, i128>;
 
 /// Even without all pods that may be preempted, this much is missing.
 #[derive(Debug, thiserror::Error)]

@@ -1,10 +1,10 @@
 //! New pods wait here until the Node object has been read after their arrival. A pod that was bound because of a label, a
 //! taint or a resource that had just changed is so judged by that change, without a watch that every idle node would pay for.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Client;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Order;
 use coracle_common::pod::containers;
 use futures::future::BoxFuture;
@@ -18,7 +18,7 @@ pub struct Queue {
     api: Client,
     path: String,
     /// By uid, each with the number of its arrival.
-    pods: OrdMap<String, (u64, Pod)>,
+    pods: BTreeMap<String, (u64, Pod)>,
     arrivals: u64,
     /// The request under way, and the last arrival before it.
     request: Option<(BoxFuture<'static, Option<Node>>, u64)>,
@@ -27,7 +27,7 @@ pub struct Queue {
 impl Queue {
     /// An empty queue for this node.
     pub fn new(api: Client, node_name: &str) -> Self {
-        Self { api, path: format!("/api/v1/nodes/{node_name}"), pods: OrdMap::new(), arrivals: 0, request: None }
+        Self { api, path: format!("/api/v1/nodes/{node_name}"), pods: BTreeMap::new(), arrivals: 0, request: None }
     }
 
     /// Adds a pod, or replaces it in its place.
@@ -71,7 +71,7 @@ impl Queue {
         let (node, last) = (request.await, *last);
         self.request = None;
         let mut ready: Vec<_> =
-            self.pods.extract(|_, (arrival, _)| *arrival <= last).into_iter().map(|(_, pod)| pod).collect();
+            self.pods.extract_if(.., |_, (arrival, _)| *arrival <= last).map(|(_, pod)| pod).collect();
         ready.order_by_key(|(arrival, pod)| (pod.metadata.creation_timestamp.clone(), *arrival));
         (node, ready.into_iter().map(|(_, pod)| pod).collect())
     }

@@ -1,5 +1,6 @@
 //! The kept pods in memory, so that a pass reads only the records that are new. All calls block.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::OpenOptionsExt;
@@ -8,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::clock;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::deleted_pods::{DeletedPod, Namespace};
 use parking_lot::RwLock;
@@ -32,9 +32,9 @@ pub(super) struct Now {
 /// The namespaces about which a server is asked.
 #[derive(Default)]
 pub(super) struct Question {
-    pub names: OrdSet<String>,
+    pub names: BTreeSet<String>,
     /// The response may be older than the namespace of a pod that was added later.
-    pods: OrdSet<String>,
+    pods: BTreeSet<String>,
 }
 
 pub(super) struct Index {
@@ -181,7 +181,7 @@ impl Index {
         }
     }
 
-    fn names(&self) -> OrdSet<String> {
+    fn names(&self) -> BTreeSet<String> {
         let found = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         found.filter_map(|entry| entry.file_name().into_string().ok()).gather()
     }

@@ -1,6 +1,7 @@
 //! Which devices a container gets, and what they add to it.
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_apimachinery::ordering::Gather;
 use coracle_runtime::root_plan::clean;
 use coracle_runtime::{ContainerConfig, Device, Mount, cdi};
@@ -95,8 +96,8 @@ pub(super) struct Candidates {
 
 impl Candidates {
     /// For the container and resource of `wanted`, in the pod `uid`.
-    pub fn new(wanted: &Grant, uid: &str, healthy: &OrdSet<&String>, pods: &OrdMap<String, Vec<Grant>>) -> Self {
-        let [mut own, mut reusable, mut taken]: [OrdSet<&String>; 3] = Default::default();
+    pub fn new(wanted: &Grant, uid: &str, healthy: &BTreeSet<&String>, pods: &BTreeMap<String, Vec<Grant>>) -> Self {
+        let [mut own, mut reusable, mut taken]: [BTreeSet<&String>; 3] = Default::default();
         for (pod, grants) in pods {
             for grant in grants.iter().filter(|grant| grant.resource == wanted.resource) {
                 let set = match (pod == uid, grant.has_place_of(wanted), grant.is_reusable) {
@@ -119,7 +120,7 @@ impl Candidates {
 
     /// `count` devices. Ids in `preferred` that are not free are ignored, as upstream.
     pub fn choose(self, count: usize, preferred: &[String]) -> Vec<String> {
-        let preferred: OrdSet<_> = preferred.iter().gather();
+        let preferred: BTreeSet<_> = preferred.iter().gather();
         let (first, last): (Vec<_>, Vec<_>) = self.free.into_iter().partition(|id| preferred.contains(id));
         self.held.into_iter().chain(first).chain(last).take(count).collect()
     }

@@ -1,6 +1,7 @@
 //! `allocatedResourcesStatus`: the health of the devices of a pod's regular containers (KEP-4680).
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::{device_claim, kubernetes};
 use coracle_common::pod::containers;
 use k8s_openapi::api::core::v1::{Pod, PodStatus, ResourceHealth, ResourceStatus};
@@ -13,7 +14,7 @@ use crate::context::Context;
 const MAX_DEVICES: usize = 512;
 
 /// By the name of the container. Empty for a pod that holds no device.
-pub type PodHealth = OrdMap<String, Vec<ResourceStatus>>;
+pub type PodHealth = BTreeMap<String, Vec<ResourceStatus>>;
 
 /// Follows the health of one pod's devices.
 pub struct HealthWatch {

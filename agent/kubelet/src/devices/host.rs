@@ -1,12 +1,12 @@
 //! `--device NAME=PATTERN`: every device node that matches is one device of the resource `coracle.io/NAME`. Its path is its id.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::resource::is_extended;
 
@@ -70,16 +70,16 @@ impl Devices {
     }
 
     pub(super) fn scan_host(&self) {
-        let mut paths: OrdMap<&String, Vec<PathBuf>> = OrdMap::new();
+        let mut paths: BTreeMap<&String, Vec<PathBuf>> = BTreeMap::new();
         for device in &self.0.host {
             paths.entry(&device.resource).or_default().extend(expand(&device.pattern));
         }
         for (name, paths) in paths {
-            let mut seen = OrdSet::new();
+            let mut seen = BTreeSet::new();
             // Several links may lead to one device, which must not go to two pods.
             let distinct = paths.iter().filter(|path| identity(path).is_some_and(|identity| seen.insert(identity)));
             let unit = Unit { is_healthy: true, numa_nodes: Vec::new() };
-            let found: OrdMap<_, _> =
+            let found: BTreeMap<_, _> =
                 distinct.filter_map(|path| Some((path.to_str()?.to_owned(), unit.clone()))).gather();
             if let Some(resource) =
                 self.0.state.lock().resources.get_mut(name).filter(|resource| resource.devices != found)

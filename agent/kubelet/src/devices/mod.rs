@@ -33,11 +33,11 @@ pub mod pod_resources;
 mod resource;
 mod sockets;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::files;
 use coracle_runtime::{cdi, record};
 use k8s_openapi::api::core::v1::NodeStatus;
@@ -83,9 +83,9 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    resources: OrdMap<String, Resource>,
+    resources: BTreeMap<String, Resource>,
     /// By the pod's uid.
-    pods: OrdMap<String, Vec<Grant>>,
+    pods: BTreeMap<String, Vec<Grant>>,
 }
 
 impl Devices {

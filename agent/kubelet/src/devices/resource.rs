@@ -1,9 +1,9 @@
 //! One extended resource: where its devices come from, and what the Node shows of it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::resource::ApiResourceList;
 use coracle_tasks::fair::Lane;
 use k8s_openapi::api::core::v1::NodeStatus;
@@ -40,14 +40,14 @@ pub(super) struct Unit {
 pub(super) struct Resource {
     pub source: Source,
     /// By id.
-    pub devices: OrdMap<String, Unit>,
+    pub devices: BTreeMap<String, Unit>,
     /// Its turn lasts from the choice of devices until they are recorded. Plug-ins also expect one allocation at a time.
     pub lane: Lane,
 }
 
 impl Resource {
     pub fn new(source: Source) -> Self {
-        Self { source, devices: OrdMap::new(), lane: Lane::new(1) }
+        Self { source, devices: BTreeMap::new(), lane: Lane::new(1) }
     }
 
     pub fn plugin(&self) -> Option<&Arc<Plugin>> {
@@ -88,7 +88,7 @@ impl Resource {
             Source::Lost(since) if now < since + CAPACITY_GRACE => (count(self.devices.len()), count(0)),
             Source::Expected(_) | Source::Lost(_) if is_offered => (count(0), count(0)),
             Source::Expected(_) | Source::Lost(_) => {
-                (self.source, self.devices) = (Source::Withdrawn, OrdMap::new());
+                (self.source, self.devices) = (Source::Withdrawn, BTreeMap::new());
                 return true;
             }
             Source::Host | Source::Plugin(_) => (count(self.devices.len()), count(self.healthy().count())),

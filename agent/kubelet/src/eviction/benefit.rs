@@ -1,13 +1,12 @@
 //! Whether evicting pods would relieve a disk. Upstream evicts all of them when other files fill it, which stops a small site
 //! and frees nothing.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::OrdSet;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::pod_files::{Footprints, PodFiles, SIGNIFICANT, amount};
@@ -68,7 +67,7 @@ pub(super) fn deleted_files(dir: &Path, uids: &[String], limit: Duration, report
             processes[pod].push(process);
         }
     }
-    let (own, mut seen, started) = (disk_size(dir), OrdSet::new(), Instant::now());
+    let (own, mut seen, started) = (disk_size(dir), BTreeSet::new(), Instant::now());
     visit_files(&processes, &mut |pod, file| {
         if fs::read_link(file).is_ok_and(|target| target.to_string_lossy().ends_with(" (deleted)"))
             && disk_size(file) == own

@@ -1,11 +1,11 @@
 //! The files of pods on the disk of the data directory. Needs neither the API, nor a running node, nor free space. All calls block.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::instance::Instance;
 use coracle_common::pod::containers;
@@ -35,7 +35,7 @@ pub struct PodFiles {
 }
 
 /// What each pod's writable paths hold, by uid.
-pub struct Footprints(OrdMap<String, FilesystemUsage>);
+pub struct Footprints(BTreeMap<String, FilesystemUsage>);
 
 impl Footprints {
     /// The uid of the pod that has grown most, if that is by at least `least`.

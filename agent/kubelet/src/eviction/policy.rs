@@ -1,8 +1,8 @@
 //! Soft thresholds and minimum reclaim: the shortages that depend on earlier measurements.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::defaults::WiderDefault;
 use coracle_common::findings::Finding;
 use coracle_host::threshold::Threshold;
@@ -18,7 +18,7 @@ pub struct Policy {
     /// Thresholds, and how long each must be met before a pod is evicted.
     pub soft: Vec<(Signal, Threshold, Duration)>,
     /// A threshold stays met until this much more is available.
-    pub minimum_reclaim: OrdMap<Signal, Threshold>,
+    pub minimum_reclaim: BTreeMap<Signal, Threshold>,
     /// The most seconds that a pod gets after a soft threshold; negative for no limit.
     pub max_pod_grace: i64,
 }

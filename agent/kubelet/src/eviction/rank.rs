@@ -1,9 +1,9 @@
 //! Which pod is evicted, and with which message: pure rules over what pods use, request and are limited to.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::qos::QosClass;
 use coracle_apimachinery::quantity::{Notation, Quantity};
 use coracle_apimachinery::resource::{PodResources, Requirements};
@@ -29,9 +29,9 @@ pub struct PodUsage {
     /// Inodes of containers and volumes.
     pub inodes: u64,
     /// By name.
-    pub containers: OrdMap<String, ContainerUsage>,
+    pub containers: BTreeMap<String, ContainerUsage>,
     /// Bytes of `emptyDir` volumes, by name.
-    pub volumes: OrdMap<String, u64>,
+    pub volumes: BTreeMap<String, u64>,
     /// The volumes hold too many files to be measured in time.
     pub is_incomplete: bool,
 }
@@ -203,7 +203,7 @@ mod tests {
     }
 
     fn memory(amount: u64) -> Option<PodUsage> {
-        let containers = OrdMap::from([("c".to_owned(), ContainerUsage { memory: amount * MIB, disk: 0 })]);
+        let containers = BTreeMap::from([("c".to_owned(), ContainerUsage { memory: amount * MIB, disk: 0 })]);
         Some(PodUsage { memory: amount * MIB, containers, ..PodUsage::default() })
     }
 
@@ -249,8 +249,8 @@ mod tests {
         .unwrap();
         assert!(has_storage_limit(&pod));
         let says = |v: u64, w: u64, a: u64| {
-            let containers = OrdMap::from([("a".to_owned(), ContainerUsage { memory: 0, disk: a * MIB })]);
-            let volumes = OrdMap::from([("v".to_owned(), v * MIB), ("w".to_owned(), w * MIB)]);
+            let containers = BTreeMap::from([("a".to_owned(), ContainerUsage { memory: 0, disk: a * MIB })]);
+            let volumes = BTreeMap::from([("v".to_owned(), v * MIB), ("w".to_owned(), w * MIB)]);
             over_storage_limit(&pod, &PodUsage { containers, volumes, ..PodUsage::default() })
         };
         assert_eq!(says(10, 10, 20), None);
@@ -266,7 +266,7 @@ mod tests {
         let sidecar = json!({"name": "s", "restartPolicy": "Always", "resources": limit("1Mi")});
         let spec = json!({"initContainers": [sidecar], "containers": [{"name": "a", "resources": limit("1Gi")}]});
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
-        let containers = OrdMap::from([("s".to_owned(), ContainerUsage { memory: 0, disk: 2 * MIB })]);
+        let containers = BTreeMap::from([("s".to_owned(), ContainerUsage { memory: 0, disk: 2 * MIB })]);
         let message = over_storage_limit(&pod, &PodUsage { containers, ..PodUsage::default() });
         assert!(message.unwrap().starts_with("Container s exceeded"));
     }

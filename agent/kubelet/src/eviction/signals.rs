@@ -1,10 +1,10 @@
 //! Eviction signals: how much the node has left, and below which thresholds that is too little.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::quantity::Quantity;
 use coracle_common::files::block_size;
 use coracle_host::threshold::{DISK, Threshold};
@@ -96,17 +96,17 @@ pub struct Observation {
 }
 
 /// What was measured; a signal that cannot be read is missing.
-pub type Observations = OrdMap<Signal, Observation>;
+pub type Observations = BTreeMap<Signal, Observation>;
 
 /// `--eviction-hard`, and the other settings of eviction.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Thresholds(OrdMap<Signal, Threshold>, pub(super) Policy);
+pub struct Thresholds(BTreeMap<Signal, Threshold>, pub(super) Policy);
 
 impl Default for Thresholds {
     /// Upstream's for inodes and, from 1 GB on, for memory; k3s's for disks.
     fn default() -> Self {
         Self(
-            OrdMap::from([
+            BTreeMap::from([
                 (Signal::Memory, Threshold::Percent(10.0, 100 << 20)),
                 (Signal::NodeFs, DISK),
                 (Signal::NodeFsInodes, Threshold::Percent(5.0, u64::MAX)),
@@ -157,8 +157,8 @@ pub fn parse_list(text: &str, sign: char) -> Result<Vec<(Signal, &str)>, String>
 ///
 /// # Errors
 /// For an invalid signal or value.
-pub fn parse_amounts(text: &str, sign: char) -> Result<OrdMap<Signal, Threshold>, String> {
-    let mut thresholds = OrdMap::new();
+pub fn parse_amounts(text: &str, sign: char) -> Result<BTreeMap<Signal, Threshold>, String> {
+    let mut thresholds = BTreeMap::new();
     for (signal, value) in parse_list(text, sign)? {
         let threshold = match value.strip_suffix('%') {
             Some("0" | "100") => continue,

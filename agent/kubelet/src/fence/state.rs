@@ -1,10 +1,10 @@
 //! The stage of each pod behind the fence. Times are those of `CLOCK_BOOTTIME`, which counts a suspension.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
@@ -88,12 +88,12 @@ pub(super) struct Armed {
 #[derive(Serialize, Deserialize)]
 pub(super) struct Record {
     pub armed: Armed,
-    pub pods: OrdSet<String>,
+    pub pods: BTreeSet<String>,
 }
 
 #[derive(Default)]
 pub(super) struct State {
-    pub pods: OrdMap<String, Entry>,
+    pub pods: BTreeMap<String, Entry>,
     pub armed: Option<Armed>,
     pub is_closed: bool,
 }
@@ -108,7 +108,7 @@ impl State {
         self.pods.get(uid).map(|entry| entry.stage)
     }
 
-    pub fn listed(&self) -> OrdSet<String> {
+    pub fn listed(&self) -> BTreeSet<String> {
         self.pods.iter().filter(|(_, entry)| entry.is_listed).map(|(uid, _)| uid.clone()).gather()
     }
 

@@ -1,8 +1,8 @@
 //! The figures of all objects of a node in one period.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::history::Figures;
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,7 @@ const ROWS_MAX: usize = 512;
 const ROW_WEIGHT: usize = 32;
 
 /// Figures by the key of the namespace and by `KIND/NAME`.
-pub(super) type Rows = OrdMap<String, OrdMap<String, Figures>>;
+pub(super) type Rows = BTreeMap<String, BTreeMap<String, Figures>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -33,7 +33,7 @@ impl Frame {
         self.seconds += elapsed.as_secs_f64();
         let weight = elapsed.as_secs_f64() / self.seconds;
         let scale = |microcores: u64, factor: f64| (microcores as f64 * factor).round() as u64;
-        for figures in self.rows.values_mut().flat_map(OrdMap::values_mut) {
+        for figures in self.rows.values_mut().flat_map(BTreeMap::values_mut) {
             figures.microcores = scale(figures.microcores, 1.0 - weight);
         }
         for (namespace, objects) in sample {
@@ -49,7 +49,7 @@ impl Frame {
     }
 
     pub(super) fn count_rows(&self) -> usize {
-        self.rows.values().map(OrdMap::len).sum()
+        self.rows.values().map(BTreeMap::len).sum()
     }
 
     /// Removes rows, each from the namespace that takes the most room, so that no tenant displaces a smaller one.

@@ -19,12 +19,12 @@ mod sampler;
 mod tests;
 mod timeline;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::history::{History, PERIODS};
 use coracle_common::query::Query;
 use coracle_volumes::Usage;
@@ -46,7 +46,7 @@ pub struct Recorder {
     /// The period in progress.
     current: Mutex<Option<Frame>>,
     /// The fill levels since the last sample, by the namespace and the name of the claim.
-    claims: Mutex<OrdMap<(String, String), Observation>>,
+    claims: Mutex<BTreeMap<(String, String), Observation>>,
     /// Requests take turns, which bounds their memory and CPU time.
     reading: Arc<tokio::sync::Mutex<()>>,
 }

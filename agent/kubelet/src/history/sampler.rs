@@ -1,11 +1,10 @@
 //! Turns each reading of the node into a sample: what each object has done since the reading before.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::clock;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::evidence::Source;
 use coracle_common::evidence::responses::Responses;
 use coracle_common::history::{Figures, NODE};
@@ -66,7 +65,7 @@ pub(super) struct Sampler {
     /// By uid.
     pods: HashMap<String, PodCounters>,
     /// Requests and errors by the namespace, the Service, and the kind and name of the route.
-    backends: OrdMap<[String; 4], [u64; 2]>,
+    backends: BTreeMap<[String; 4], [u64; 2]>,
     pub namespaces: Namespaces,
 }
 
@@ -107,7 +106,7 @@ async fn follow(context: &Arc<Context>, statuses: &PodStatuses, usage: &Usage, i
         let context = context.clone();
         let record = move || {
             node.add(&fill(&coracle_volumes::usage::of_file_system(&context.config.data_dir).unwrap_or_default()));
-            rows.insert(String::new(), OrdMap::from([(NODE.to_owned(), node)]));
+            rows.insert(String::new(), BTreeMap::from([(NODE.to_owned(), node)]));
             context.history.record(moment, rows, elapsed)
         };
         if let Ok(Err(error)) = coracle_tasks::spawn_blocking(record).await
@@ -123,7 +122,7 @@ impl Sampler {
     pub(super) fn observe(
         &mut self,
         totals: &Totals,
-        statuses: &OrdMap<String, Published>,
+        statuses: &BTreeMap<String, Published>,
         responses: Vec<Responses>,
         elapsed: Duration,
     ) -> (Figures, Vec<Observation>) {
@@ -143,7 +142,7 @@ impl Sampler {
     fn observe_pods(
         &mut self,
         totals: &Totals,
-        statuses: &OrdMap<String, Published>,
+        statuses: &BTreeMap<String, Published>,
         elapsed: Duration,
     ) -> Vec<Observation> {
         let is_first = self.node_cpu.is_none();
@@ -187,7 +186,7 @@ impl Sampler {
         if responses.is_empty() {
             return Vec::new();
         }
-        let mut counts: OrdMap<[String; 4], [u64; 2]> = OrdMap::new();
+        let mut counts: BTreeMap<[String; 4], [u64; 2]> = BTreeMap::new();
         for one in responses.into_iter().filter(|one| !one.service.is_empty()) {
             let [requests, errors] = counts.entry([one.namespace, one.service, one.route_kind, one.route]).or_default();
             *requests = requests.saturating_add(one.requests);

@@ -21,7 +21,7 @@ fn at(period: u64) -> Moment {
 }
 
 fn web(figures: Figures) -> Rows {
-    Rows::from([("shop".to_owned(), OrdMap::from([(WEB.to_owned(), figures)]))])
+    Rows::from([("shop".to_owned(), BTreeMap::from([(WEB.to_owned(), figures)]))])
 }
 
 fn memory(memory_kib: u64) -> Rows {
@@ -113,7 +113,7 @@ fn a_selection_names_a_namespace_objects_or_kinds_and_periods() {
     let (_folder, recorder) = recorded(5);
     let points = |namespace: &str, object: &str, periods| {
         let selection = Selection { namespace: Some(namespace.to_owned()), objects: vec![object.to_owned()], periods };
-        recorder.read(&selection, at(5)).series.values().flat_map(OrdMap::values).flatten().count()
+        recorder.read(&selection, at(5)).series.values().flat_map(BTreeMap::values).flatten().count()
     };
     assert_eq!(points("shop", WEB, 3), 3);
     assert_eq!(points("shop", &WEB.to_lowercase(), 3), 3);

@@ -1,10 +1,9 @@
 //! What is known about one pod from the outside world: the input of [`super::plan`] and [`crate::status`].
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::time::SystemTime;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Order;
 use coracle_common::pod::containers;
 use coracle_runtime::{
@@ -149,7 +148,7 @@ pub struct WaitReason {
 }
 
 /// Start failures by container name.
-pub type WaitReasons = OrdMap<String, WaitReason>;
+pub type WaitReasons = BTreeMap<String, WaitReason>;
 
 /// API time of a runtime's time, whole seconds as the API has them.
 pub fn api_time(time: SystemTime) -> Time {

@@ -2,9 +2,9 @@
 //!
 //! The rules are upstream's `computePodActions`; the worker carries the steps out in order and plans again.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_runtime::{ContainerState, ContainerStatus};
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -96,7 +96,7 @@ pub struct Input<'a> {
     /// Restart delays by container name.
     pub backoffs: &'a Backoffs,
     /// Containers that could not be started just now and are not to be tried yet.
-    pub held: &'a OrdSet<String>,
+    pub held: &'a BTreeSet<String>,
     /// The ids of containers that were killed to be started again, whatever their exit code and restart policy.
     pub replaced: &'a [String],
     /// The clock.

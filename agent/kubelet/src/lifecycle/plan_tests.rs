@@ -1,5 +1,6 @@
+use std::collections::BTreeSet;
+
 use super::*;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_runtime::{ContainerMetadata, PodSandboxMetadata, PodSandboxState, PodSandboxStatus, qos};
 use serde_json::json;
 
@@ -59,7 +60,7 @@ struct World {
     observed: Observed,
     probes: ProbeResults,
     backoffs: Backoffs,
-    held: OrdSet<String>,
+    held: BTreeSet<String>,
     now: SystemTime,
 }
 
@@ -70,7 +71,7 @@ impl World {
             observed: Observed::new(vec![sandbox(0, true)], containers),
             probes: ProbeResults::default(),
             backoffs: Backoffs::default(),
-            held: OrdSet::new(),
+            held: BTreeSet::new(),
             now: at(100),
         }
     }

@@ -3,12 +3,12 @@
 //! The names of such copies are recorded, so that no new pod gets one while the node is alone. A copy is deleted when no pod uses it,
 //! but only if the cluster has a record of its removal: after a restore, the node may have the last copy of an image.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::time::Duration;
 
 use coracle_apimachinery::client::ApiError;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::cluster_images::{KeptCopy, KeptFor, REMOVED_NAMES_MAX, REMOVED_PATH, is_in_domain, split_name};
 use coracle_common::files;
@@ -51,7 +51,7 @@ pub enum CheckError {
 }
 
 /// The pods that use each `name@digest`, by namespace and name.
-type Users = OrdMap<String, OrdSet<(String, String)>>;
+type Users = BTreeMap<String, BTreeSet<(String, String)>>;
 
 /// Whether the cluster lacked this `name@digest` at the last check.
 pub(super) fn is_removed(context: &Context, digested: &str) -> bool {
@@ -79,14 +79,14 @@ pub async fn check(context: &Context) -> Result<Vec<KeptCopy>, CheckError> {
     let _checking = context.removed_images.checking.lock().await;
     let images = context.images.list().await?;
     let names: Vec<&String> = images.iter().flat_map(pushed_names).collect();
-    let mut absent = OrdMap::new();
+    let mut absent = BTreeMap::new();
     for chunk in names.chunks(REMOVED_NAMES_MAX) {
-        let request = context.api.create::<_, OrdMap<String, bool>>(REMOVED_PATH, &chunk);
+        let request = context.api.create::<_, BTreeMap<String, bool>>(REMOVED_PATH, &chunk);
         absent.extend(tokio::time::timeout(REQUEST_TIMEOUT, request).await.map_err(|_| CheckError::Timeout)??);
     }
     // On a full disk the record may fail, and the copies must still go.
     let recorded = save(context, absent.keys().cloned().collect()).await;
-    let (removed, unknown): (OrdSet<_>, OrdSet<_>) = absent.keys().cloned().partition(|name| absent[name]);
+    let (removed, unknown): (BTreeSet<_>, BTreeSet<_>) = absent.keys().cloned().partition(|name| absent[name]);
     let unknown: Vec<_> =
         unknown.into_iter().map(|image| KeptCopy { node: String::new(), image, reason: KeptFor::NoRecord }).collect();
     if removed.is_empty() {
@@ -97,7 +97,7 @@ pub async fn check(context: &Context) -> Result<Vec<KeptCopy>, CheckError> {
     for image in images.iter().filter(|image| pushed_names(image).any(|name| removed.contains(name))) {
         let has_other_name = image.repo_digests.iter().any(|name| !removed.contains(name))
             || image.repo_tags.iter().any(|name| !is_in_domain(name));
-        let pods: OrdSet<_> = image.repo_digests.iter().filter_map(|name| users.get(name)).flatten().collect();
+        let pods: BTreeSet<_> = image.repo_digests.iter().filter_map(|name| users.get(name)).flatten().collect();
         if !has_other_name && pods.is_empty() && context.images.discard(&image.id).await? {
             tracing::info!(image = image.reference(), "deleted the copy of a removed image");
             continue;
@@ -147,11 +147,11 @@ fn pinning_pods(pods_dir: &Path) -> io::Result<Users> {
     Ok(users)
 }
 
-fn load(path: &Path) -> OrdSet<String> {
+fn load(path: &Path) -> BTreeSet<String> {
     serde_json::from_slice(&std::fs::read(path).unwrap_or_default()).unwrap_or_default()
 }
 
-async fn save(context: &Context, names: OrdSet<String>) -> io::Result<()> {
+async fn save(context: &Context, names: BTreeSet<String>) -> io::Result<()> {
     let path = context.config.agent_dir().join(FILE);
     blocking(move || {
         if load(&path) == names {

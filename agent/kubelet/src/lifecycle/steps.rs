@@ -1,9 +1,9 @@
 //! Carries out the steps of a plan, one after the other: the shell around [`super::plan`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::{device_claim, kubernetes};
 use coracle_common::pod::containers::ContainerKind;
@@ -36,7 +36,7 @@ pub struct Tools {
     /// Images that could not be pulled.
     pub failed_pulls: FailedPulls,
     /// Bytes of command, arguments and environment by container: the runtime keeps them.
-    programs: OrdMap<String, usize>,
+    programs: BTreeMap<String, usize>,
     /// Their part of the namespace's memory share.
     pub(super) holding: coracle_volumes::memory_share::Holding,
     pub(super) wait: Wait,

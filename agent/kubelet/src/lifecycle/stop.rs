@@ -1,9 +1,9 @@
 //! Ending containers as their specification says: hook, signal, grace, kill; sidecars after the others.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_host::events::EventType;
@@ -92,7 +92,7 @@ pub struct StopRequest<'a> {
 pub async fn pod(request: StopRequest<'_>) -> Result<(), RuntimeError> {
     let StopRequest { context, pod, observed, grace } = request;
     let running: Vec<_> = observed.running().collect();
-    let (done, _) = watch::channel(OrdSet::new());
+    let (done, _) = watch::channel(BTreeSet::new());
     let kills = running.iter().map(|status| {
         let name = status.metadata.name.clone();
         let turn = StopOrder {
@@ -139,11 +139,11 @@ fn ignore_missing(result: Result<(), RuntimeError>) -> Result<(), RuntimeError> 
 }
 
 /// Containers that must end before `name` is signalled: sidecars wait for the main ones and for later sidecars.
-pub fn before(pod: &Pod, name: &str, running: &OrdSet<String>) -> OrdSet<String> {
+pub fn before(pod: &Pod, name: &str, running: &BTreeSet<String>) -> BTreeSet<String> {
     let all = containers::containers(pod);
-    let Some(at) = all.iter().position(|found| found.container.name == name) else { return OrdSet::new() };
+    let Some(at) = all.iter().position(|found| found.container.name == name) else { return BTreeSet::new() };
     if all[at].kind != ContainerKind::Sidecar {
-        return OrdSet::new();
+        return BTreeSet::new();
     }
     let later_sidecars = all[at + 1..].iter().filter(|found| found.kind == ContainerKind::Sidecar);
     let main = all.iter().filter(|found| found.kind == ContainerKind::Regular);
@@ -151,8 +151,8 @@ pub fn before(pod: &Pod, name: &str, running: &OrdSet<String>) -> OrdSet<String>
 }
 
 struct StopOrder<'a> {
-    first: OrdSet<String>,
-    done: &'a watch::Sender<OrdSet<String>>,
+    first: BTreeSet<String>,
+    done: &'a watch::Sender<BTreeSet<String>>,
 }
 
 impl StopOrder<'_> {
@@ -220,8 +220,8 @@ mod tests {
             "containers": [{"name": "m"}, {"name": "n"}]
         }}))
         .unwrap();
-        let running: OrdSet<String> = ["a", "b", "m"].map(str::to_owned).into();
-        let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<OrdSet<_>>();
+        let running: BTreeSet<String> = ["a", "b", "m"].map(str::to_owned).into();
+        let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
         assert_eq!(before(&pod, "m", &running), set(&[]));
         assert_eq!(before(&pod, "b", &running), set(&["m"]));
         assert_eq!(before(&pod, "a", &running), set(&["b", "m"]));

@@ -4,9 +4,9 @@
 //! the agent and the machine, and is removed only after the last container has ended. A pod that has it never waits again.
 //! Only a pod that could start takes the turn: the Deployment does not stop its newest pod in favour of an older one that waits.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::turns;
 use coracle_common::pod::containers::{self, ContainerKind};
@@ -41,7 +41,7 @@ pub(super) struct Wait {
     /// The message of the last event.
     announced: String,
     /// The images that were pulled ahead, by the container's name and image. The start then needs no registry, whatever the policy.
-    images: OrdMap<(String, Option<String>), PodImage>,
+    images: BTreeMap<(String, Option<String>), PodImage>,
 }
 
 impl Wait {
@@ -118,8 +118,8 @@ impl Run {
     }
 
     /// The names of the volumes, and of their claims, that the pod writes to and that are meant for one writer.
-    async fn exclusive_claims(&self) -> Result<(Vec<&str>, OrdSet<String>), NodeFailure> {
-        let (mut volumes, mut claims) = (Vec::new(), OrdSet::new());
+    async fn exclusive_claims(&self) -> Result<(Vec<&str>, BTreeSet<String>), NodeFailure> {
+        let (mut volumes, mut claims) = (Vec::new(), BTreeSet::new());
         let writable: Vec<_> = turns::writable_claims(containers::spec(&self.pod)).collect();
         for (volume, claim) in writable {
             let has_one_writer = persistent::has_one_writer(&self.context.volumes, &self.pod, claim).await;
@@ -132,7 +132,7 @@ impl Run {
     }
 
     /// The durable copies also show the pods that are gone from the API, and those that have no worker yet.
-    async fn rivals(&self, deployment: &str, claims: OrdSet<String>) -> Result<Vec<Rival>, NodeFailure> {
+    async fn rivals(&self, deployment: &str, claims: BTreeSet<String>) -> Result<Vec<Rival>, NodeFailure> {
         let (context, pod, deployment) = (self.context.clone(), self.pod.clone(), deployment.to_owned());
         let find = move || {
             let is_related = |other: &Pod| {
@@ -146,7 +146,7 @@ impl Run {
         pod_span::spawn_blocking(find).await.map_err(|_| NodeFailure)
     }
 
-    async fn holder(&self, deployment: &str, claims: &OrdSet<String>) -> Result<Option<Rival>, NodeFailure> {
+    async fn holder(&self, deployment: &str, claims: &BTreeSet<String>) -> Result<Option<Rival>, NodeFailure> {
         for rival in self.rivals(deployment, claims.clone()).await? {
             if self.holds_turn(&rival).await {
                 return Ok(Some(rival));
@@ -234,7 +234,7 @@ impl Run {
 }
 
 impl Rival {
-    fn of(pod: &Pod, claims: &OrdSet<String>) -> Self {
+    fn of(pod: &Pod, claims: &BTreeSet<String>) -> Self {
         let shared = containers::spec(pod).volumes.iter().flatten().filter_map(|volume| {
             let claim = &volume.persistent_volume_claim.as_ref()?.claim_name;
             claims.contains(claim).then(|| (volume.name.clone(), claim.clone()))

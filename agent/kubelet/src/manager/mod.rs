@@ -14,13 +14,12 @@ pub mod liveness;
 pub mod mirror;
 pub mod static_pods;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::watch::{Event, Target, Watcher};
 use coracle_apimachinery::client::{Backoff, Client};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::pod::containers;
@@ -57,18 +56,18 @@ pub struct Manager {
     context: Arc<Context>,
     statuses: PodStatuses,
     shutdown: CancellationToken,
-    workers: OrdMap<String, Handle>,
+    workers: BTreeMap<String, Handle>,
     tasks: TaskTracker,
     finished: (mpsc::UnboundedSender<String>, mpsc::UnboundedReceiver<String>),
     tombstones: VecDeque<String>,
     /// The last event of each pod that a restore brought back while its worker was still ending it, by uid.
-    restored: OrdMap<String, Event>,
+    restored: BTreeMap<String, Event>,
     /// Uids seen since the list began.
-    listed: Option<OrdSet<String>>,
+    listed: Option<BTreeSet<String>>,
     /// Mirrors of static pods, by their own uid.
-    mirrors: OrdMap<String, Arc<Pod>>,
+    mirrors: BTreeMap<String, Arc<Pod>>,
     /// Static pods that wait until another one of their name has ended, by uid.
-    successors: OrdMap<String, Pod>,
+    successors: BTreeMap<String, Pod>,
     /// New pods of the API that have not been judged yet.
     queue: Queue,
     /// Pods whose resize has not been admitted, as the API has them; the longest waiting first.
@@ -86,14 +85,14 @@ impl Manager {
             context,
             statuses,
             shutdown,
-            workers: OrdMap::new(),
+            workers: BTreeMap::new(),
             tasks: TaskTracker::new(),
             finished: mpsc::unbounded_channel(),
             tombstones: VecDeque::new(),
-            restored: OrdMap::new(),
+            restored: BTreeMap::new(),
             listed: None,
-            mirrors: OrdMap::new(),
-            successors: OrdMap::new(),
+            mirrors: BTreeMap::new(),
+            successors: BTreeMap::new(),
             resizes: Vec::new(),
             synced: false,
             static_pods_read: false,
@@ -113,7 +112,7 @@ impl Manager {
     async fn work(&mut self, client: &Client, static_pods: &mut StaticPods) {
         self.queue = Queue::new(self.context.api.clone(), &self.context.config.node_name);
         (self.listed, self.synced) = (None, false);
-        self.restored = OrdMap::new();
+        self.restored = BTreeMap::new();
         let (mut changes, _watch) = follow(client, &self.context.config.node_name);
         let mut events = self.context.runtime.events();
         let mut probes = liveness::subscribe();
@@ -189,10 +188,10 @@ impl Manager {
     async fn handle(&mut self, event: Event) {
         match event {
             Event::Restarted => {
-                self.listed = Some(OrdSet::new());
+                self.listed = Some(BTreeSet::new());
                 // A list is never late, so it has a deleted pod only if a restore has brought that back.
                 self.tombstones.clear();
-                self.restored = OrdMap::new();
+                self.restored = BTreeMap::new();
             }
             Event::Applied(object) => {
                 if let Some(listed) = &mut self.listed {
@@ -379,7 +378,7 @@ impl Manager {
             let runs = workers.get(uid).is_some_and(|handle| mirror::is_of(mirror, &handle.wanted.borrow().pod));
             !runs && !successors.get(uid).is_some_and(|pod| mirror::is_of(mirror, pod))
         };
-        for (_, mirror) in self.mirrors.extract(|_, mirror| is_orphan(mirror)) {
+        for (_, mirror) in self.mirrors.extract_if(.., |_, mirror| is_orphan(mirror)) {
             let (api, shutdown) = (self.context.api.clone(), self.shutdown.clone());
             self.tasks.spawn(coracle_tasks::boxed(async move {
                 let mut retry = Backoff::new(MIRROR_RETRY.0, MIRROR_RETRY.1);
@@ -474,12 +473,12 @@ impl Manager {
             return;
         }
         self.remove_orphaned_mirrors();
-        let copies: OrdMap<String, Pod> = files::load_durable(&self.context.volumes.pods_dir)
+        let copies: BTreeMap<String, Pod> = files::load_durable(&self.context.volumes.pods_dir)
             .filter(|pod| !self.workers.contains_key(containers::uid(pod)))
             .map(|pod| (containers::uid(&pod).to_owned(), pod))
             .gather();
         let sandboxes = self.context.runtime.list_pod_sandboxes(&PodSandboxFilter::default()).await.unwrap_or_default();
-        let queued: OrdSet<String> = self.queue.uids().cloned().gather();
+        let queued: BTreeSet<String> = self.queue.uids().cloned().gather();
         for sandbox in sandboxes {
             let uid = &sandbox.metadata.uid;
             if self.workers.contains_key(uid) || queued.contains(uid) {
@@ -505,10 +504,10 @@ impl Manager {
                 self.start(uid, Wanted { removed: true, ..Wanted::new(pod) });
             }
         }
-        let keep: OrdSet<String> = self.workers.keys().cloned().chain(queued).gather();
+        let keep: BTreeSet<String> = self.workers.keys().cloned().chain(queued).gather();
         let folders = [&self.context.volumes.pods_dir, &self.context.volumes.memory_dir];
         let entries = folders.into_iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten().flatten();
-        let left: OrdSet<String> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).gather();
+        let left: BTreeSet<String> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).gather();
         let left: Vec<String> =
             left.difference(&keep).filter(|uid| !coracle_volumes::csi::is_holder(uid)).cloned().collect();
         let (context, shutdown) = (self.context.clone(), self.shutdown.clone());

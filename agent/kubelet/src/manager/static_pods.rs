@@ -1,10 +1,10 @@
 //! Pods from files: `DATA/agent/pod-manifests`. The API sees them as mirror pods.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::redact::mark_key;
 use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::pod::containers;
@@ -34,11 +34,11 @@ pub struct StaticPods {
     node_name: String,
     inotify: Option<AsyncFd<OwnedFd>>,
     /// Uid by file.
-    known: OrdMap<PathBuf, String>,
+    known: BTreeMap<PathBuf, String>,
     started: bool,
     findings: Findings,
     /// The files that have a finding.
-    reported: OrdSet<String>,
+    reported: BTreeSet<String>,
 }
 
 impl StaticPods {
@@ -47,7 +47,7 @@ impl StaticPods {
         let inotify = std::fs::create_dir_all(&folder).and_then(|()| watch(&folder));
         let inotify =
             inotify.inspect_err(|error| tracing::warn!(%error, "failed to watch the static pod directory")).ok();
-        Self { folder, node_name, inotify, known: OrdMap::new(), started: false, findings, reported: OrdSet::new() }
+        Self { folder, node_name, inotify, known: BTreeMap::new(), started: false, findings, reported: BTreeSet::new() }
     }
 
     /// Waits for a change; the first call answers at once with what is there, also when that is nothing.
@@ -80,8 +80,8 @@ impl StaticPods {
 
     fn read(&mut self) -> Changed {
         let mut changed = Changed::default();
-        let (mut current, mut faults) = (OrdMap::new(), OrdMap::new());
-        let (accepted, mut refused) = (self.folder.join(ACCEPTED), OrdSet::new());
+        let (mut current, mut faults) = (BTreeMap::new(), BTreeMap::new());
+        let (accepted, mut refused) = (self.folder.join(ACCEPTED), BTreeSet::new());
         for entry in std::fs::read_dir(&self.folder).into_iter().flatten().flatten() {
             let path = entry.path();
             let hidden = entry.file_name().to_string_lossy().starts_with('.');
@@ -131,7 +131,7 @@ impl StaticPods {
             same
         });
         for (path, pod) in current {
-            if let coracle_apimachinery::collections::Entry::Vacant(e) = self.known.entry(path) {
+            if let std::collections::btree_map::Entry::Vacant(e) = self.known.entry(path) {
                 e.insert(containers::uid(&pod).to_owned());
                 changed.applied.push(pod);
             }
@@ -139,7 +139,7 @@ impl StaticPods {
         changed
     }
 
-    fn report(&mut self, faults: OrdMap<String, Finding>) {
+    fn report(&mut self, faults: BTreeMap<String, Finding>) {
         let before = std::mem::replace(&mut self.reported, faults.keys().cloned().collect());
         before.difference(&self.reported).for_each(|key| self.findings.set_for(Code::StaticPod, key, None));
         faults.into_iter().for_each(|(key, fault)| self.findings.set_for(Code::StaticPod, key, Some(fault)));

@@ -3,9 +3,9 @@
 //! A leader of an earlier version would count a slower lease as overdue, and any server may become the leader. So the lease slows
 //! down only while every tunnel has shown a server that knows metered nodes. The cluster version vouches for those out of reach.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::kubernetes;
 use coracle_common::findings::Finding;
 use parking_lot::Mutex;
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 #[derive(Clone, Debug, Default)]
 pub struct Metering {
     /// Whether the last tunnel to each server was a metered one.
-    servers: Arc<Mutex<OrdMap<String, bool>>>,
+    servers: Arc<Mutex<BTreeMap<String, bool>>>,
     reconnects: watch::Sender<()>,
 }
 

@@ -2,10 +2,10 @@
 
 mod history;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Gather;
 use coracle_runtime::labels;
 use coracle_runtime::{PodSandboxFilter, PodSandboxStats};
@@ -57,7 +57,7 @@ struct Pod {
     namespace: String,
     name: String,
     /// By id; a container that started again is another one.
-    containers: OrdMap<String, (String, Counters)>,
+    containers: BTreeMap<String, (String, Counters)>,
 }
 
 /// The CPU time that a cgroup or the machine has used so far, and its present working set in bytes.
@@ -72,7 +72,7 @@ pub(crate) struct Total {
 pub(crate) struct Totals {
     pub node: Total,
     /// By their uids.
-    pub pods: OrdMap<String, Total>,
+    pub pods: BTreeMap<String, Total>,
 }
 
 impl Totals {
@@ -153,7 +153,7 @@ impl Usage {
         let (Some(earlier), last) = readings.as_ref()? else { return None };
         let window = last.node.at.duration_since(earlier.node.at).ok()?;
         let (time, window) = (rfc3339(last.node.at), format!("{:.3}s", window.as_secs_f64()));
-        let known: OrdMap<&String, &Counters> =
+        let known: BTreeMap<&String, &Counters> =
             earlier.pods.iter().flat_map(|pod| &pod.containers).map(|(id, (_, counters))| (id, counters)).gather();
         let pods = last.pods.iter().filter_map(|pod| {
             let containers = pod.containers.iter().map(|(id, (name, counters))| {

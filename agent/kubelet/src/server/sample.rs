@@ -1,9 +1,9 @@
 //! One reading of a node for a scrape. What only scrapers use is read here, and not by the periodic statistics.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_network::names::LINK_PREFIX;
 use coracle_runtime::cgroup::Hierarchy;
 use coracle_runtime::{
@@ -22,7 +22,7 @@ use crate::worker::{PodStatuses, Published};
 pub struct Sample {
     pub pods: Vec<PodSandboxStats>,
     /// By uid.
-    pub published: OrdMap<String, Published>,
+    pub published: BTreeMap<String, Published>,
     pub machine: Machine,
     /// The file system of the data directory.
     pub disk: Usage,

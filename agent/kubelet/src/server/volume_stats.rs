@@ -1,8 +1,8 @@
 //! How much volumes hold: all of a pod in `/stats/summary`, claims in `/metrics`.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::volume::claim_name;
 use coracle_common::pod::containers;
 use coracle_volumes::Usage;
@@ -44,7 +44,7 @@ pub async fn summary(context: &Context, statuses: &PodStatuses, uid: &str, time:
 /// `kubelet_volume_stats_*` of the claims that pods of this node use.
 pub async fn metrics(context: &Context, statuses: &PodStatuses) -> String {
     let pods: Vec<_> = statuses.read().values().map(|published| published.pod.clone()).collect();
-    let mut claims = OrdMap::new();
+    let mut claims = BTreeMap::new();
     for pod in pods {
         for (claim, usage) in crate::node::full_volumes::of_claims(context, &pod).await {
             claims.insert((containers::namespace(&pod).to_owned(), claim), usage);
@@ -54,7 +54,7 @@ pub async fn metrics(context: &Context, statuses: &PodStatuses) -> String {
 }
 
 /// By namespace and name. Nothing at all without claims, as upstream.
-fn render(claims: &OrdMap<(String, String), Usage>) -> String {
+fn render(claims: &BTreeMap<(String, String), Usage>) -> String {
     let mut out = String::new();
     for (name, help, value) in METRICS.iter().filter(|_| !claims.is_empty()) {
         let name = format!("kubelet_volume_stats_{name}");
@@ -76,6 +76,6 @@ mod tests {
         let text = render(&[(("default".to_owned(), "data".to_owned()), usage)].into());
         let line = "kubelet_volume_stats_used_bytes{namespace=\"default\",persistentvolumeclaim=\"data\"} 7\n";
         assert!(text.contains(line), "{text}");
-        assert_eq!(render(&OrdMap::new()), "");
+        assert_eq!(render(&BTreeMap::new()), "");
     }
 }

@@ -1,10 +1,9 @@
 //! Sandbox and container configurations for the runtime, from a pod's specification.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_common::pod::expansion::{self, expand, expand_strict};
@@ -122,7 +121,7 @@ pub struct ContainerInput<'a> {
     /// Its variables.
     pub environment: &'a Environment,
     /// The pod's volumes.
-    pub volumes: &'a OrdMap<String, Mounted>,
+    pub volumes: &'a BTreeMap<String, Mounted>,
     /// `DATA/agent/pods/<uid>`.
     pub pod_dir: &'a Path,
     /// `DATA/agent/seccomp`: where profiles of type Localhost lie.
@@ -266,7 +265,7 @@ fn volume_mounts(
     let mut mounts = Vec::new();
     let mut sub_paths = Vec::new();
     let volumes = containers::spec(pod).volumes.iter().flatten();
-    let persistent: OrdSet<&str> = volumes.filter(|it| is_persistent(it)).map(|it| it.name.as_str()).gather();
+    let persistent: BTreeSet<&str> = volumes.filter(|it| is_persistent(it)).map(|it| it.name.as_str()).gather();
     for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
         let volume = input.volumes.get(&mount.name).filter(|volume| !volume.block).ok_or_else(|| {
             format!("cannot find volume {:?} to mount into container {:?}", mount.name, container.name)

@@ -1,12 +1,11 @@
 //! The environment of a container: `envFrom`, `env` with its sources, Services; later entries win.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::ops::Range;
 
 use coracle_apimachinery::budget;
 use coracle_apimachinery::client::ApiError;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::evidence::container::Newline;
 use coracle_common::pod::containers;
 use coracle_common::pod::expansion::{self, ExpansionError, expand};
@@ -84,9 +83,9 @@ pub struct Sources {
 }
 
 /// Names of the (ConfigMaps, Secrets) that the environment refers to.
-pub fn references(container: &Container) -> (OrdSet<&str>, OrdSet<&str>) {
-    let mut config_maps = OrdSet::new();
-    let mut secrets = OrdSet::new();
+pub fn references(container: &Container) -> (BTreeSet<&str>, BTreeSet<&str>) {
+    let mut config_maps = BTreeSet::new();
+    let mut secrets = BTreeSet::new();
     for source in container.env_from.iter().flatten() {
         config_maps.extend(source.config_map_ref.as_ref().map(|found| found.name.as_str()));
         secrets.extend(source.secret_ref.as_ref().map(|found| found.name.as_str()));

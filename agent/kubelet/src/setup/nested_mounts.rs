@@ -1,8 +1,8 @@
 //! Mount points inside the volumes that the kubelet writes. These are read-only in the container, so the runtime cannot create them.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::pod::containers;
 use coracle_runtime::root_plan::clean;
@@ -10,7 +10,7 @@ use coracle_volumes::Mounted;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 /// The folders to create on the node, for mounts whose nearest outer mount is a ConfigMap, Secret, downward API or projected volume.
-pub fn mount_points(pod: &Pod, container: &Container, mounted: &OrdMap<String, Mounted>) -> Vec<PathBuf> {
+pub fn mount_points(pod: &Pod, container: &Container, mounted: &BTreeMap<String, Mounted>) -> Vec<PathBuf> {
     let is_written = |name: &str| {
         containers::spec(pod).volumes.iter().flatten().any(|it| {
             it.name == name
@@ -20,7 +20,7 @@ pub fn mount_points(pod: &Pod, container: &Container, mounted: &OrdMap<String, M
                     || it.projected.is_some())
         })
     };
-    let mounts: OrdMap<PathBuf, _> =
+    let mounts: BTreeMap<PathBuf, _> =
         container.volume_mounts.iter().flatten().map(|mount| (clean(&mount.mount_path).into(), mount)).gather();
     let point = |path: &Path| {
         let (place, outer) = path.ancestors().skip(1).find_map(|above| mounts.get_key_value(above))?;

@@ -1,8 +1,8 @@
 //! Mount propagation on nodes whose mounts are private, as they are without systemd.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::pod::containers;
 use coracle_host::mounts;
 use coracle_volumes::{Mounted, VolumeError};
@@ -18,7 +18,7 @@ pub struct Request {
 }
 
 /// The container's volume mounts with a `mountPropagation` other than `None`.
-pub fn requests(pod: &Pod, container: &Container, mounted: &OrdMap<String, Mounted>) -> Vec<Request> {
+pub fn requests(pod: &Pod, container: &Container, mounted: &BTreeMap<String, Mounted>) -> Vec<Request> {
     let volumes = containers::spec(pod).volumes.as_deref().unwrap_or_default();
     let requests = container.volume_mounts.iter().flatten().filter_map(|mount| {
         let mode = mount.mount_propagation.as_deref().filter(|mode| *mode != "None")?;

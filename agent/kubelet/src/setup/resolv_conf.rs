@@ -1,9 +1,9 @@
 //! The resolv.conf of a pod, by the rules of upstream's kubelet, from the file of the host that k3s would choose.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::dns::resolv_conf::DEFAULT_FILE;
 use coracle_common::pod::containers;
 use coracle_runtime::DnsConfig;
@@ -119,7 +119,7 @@ fn compose(pod: &Pod, cluster_dns: &[IpAddr], domain: &str, host: DnsConfig) -> 
         }
     }
     for list in [&mut config.servers, &mut config.searches] {
-        let mut seen = OrdSet::new();
+        let mut seen = BTreeSet::new();
         list.retain(|item| seen.insert(item.clone()));
     }
     warnings.extend(fit_limits(&mut config));

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use coracle_apimachinery::client::{ApiResult, Client, Target};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_volumes::reads::Reads;
 use serde::{Deserialize, Serialize};
 
@@ -82,7 +81,7 @@ async fn request(api: &Client, namespace: &str, links: bool) -> ApiResult<Vec<Se
 /// The variables of `services`: those of the pod's own namespace when `links` is on, and `default/kubernetes` always
 /// (unless a Service of the same name in the namespace takes its place).
 pub fn service_environment(services: &[ServiceFacts], namespace: &str, links: bool) -> BTreeMap<String, String> {
-    let mut chosen: OrdMap<&str, &ServiceFacts> = OrdMap::new();
+    let mut chosen: BTreeMap<&str, &ServiceFacts> = BTreeMap::new();
     for service in services.iter().filter(|service| has_address(service)) {
         let meta = &service.metadata;
         if meta.namespace == namespace && links {

@@ -1,11 +1,11 @@
 //! Has the pods of an instance stopped, from any process.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::instance::Instance;
 use coracle_common::pod::containers::{self, ContainerKind};
@@ -81,7 +81,7 @@ fn request(run_dir: &Path, request: &[u8], periods: GracePeriods) -> io::Result<
 
 /// One thread for each pod; the durable copies provide priorities, grace periods and sidecars.
 fn stop_directly(left: &[LeftContainer], cgroups: &Hierarchy, agent_dir: &Path, turns: &[Turn], periods: GracePeriods) {
-    let mut by_pod: OrdMap<&String, Vec<&LeftContainer>> = OrdMap::new();
+    let mut by_pod: BTreeMap<&String, Vec<&LeftContainer>> = BTreeMap::new();
     for container in left {
         if let Some(uid) = container.record.config.labels.get(labels::POD_UID) {
             by_pod.entry(uid).or_default().push(container);
@@ -112,6 +112,6 @@ fn stop_pod(pod: &Pod, left: &[&LeftContainer], cgroups: &Hierarchy, agent_dir: 
             scope.spawn(move || container.stop(cgroups, agent_dir, deadline));
         }
     });
-    let sidecars: OrdMap<usize, &LeftContainer> = left.iter().filter_map(|one| Some((place(one)?, *one))).gather();
+    let sidecars: BTreeMap<usize, &LeftContainer> = left.iter().filter_map(|one| Some((place(one)?, *one))).gather();
     sidecars.values().rev().for_each(|sidecar| sidecar.stop(cgroups, agent_dir, deadline));
 }

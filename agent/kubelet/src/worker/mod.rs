@@ -39,12 +39,12 @@ pub mod state;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::{ApiError, Backoff};
 use coracle_apimachinery::clock;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::pod::containers;
 use coracle_runtime::{ContainerFilter, PodSandboxFilter};
 use coracle_tasks::Task;
@@ -148,7 +148,7 @@ impl Published {
 }
 
 /// Where a worker publishes.
-pub type PodStatuses = Arc<RwLock<OrdMap<String, Published>>>;
+pub type PodStatuses = Arc<RwLock<BTreeMap<String, Published>>>;
 
 /// Whether a pod may run.
 pub enum Admission {

@@ -3,11 +3,11 @@
 //! The worker passes in what happened and performs the actions it returns. It decides only on what the runtime has
 //! just listed: every other event answers [`Action::Observe`], so that nothing is started twice.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::client::{ApiError, Backoff};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::conditions::is_true;
 use coracle_apimachinery::device_claim;
 use coracle_apimachinery::ordering::Gather;
@@ -85,7 +85,7 @@ pub struct PodState {
     in_hook: Option<String>,
     /// Why containers could not be started, and when that is tried again.
     failures: WaitReasons,
-    not_before: OrdMap<String, Instant>,
+    not_before: BTreeMap<String, Instant>,
     /// Containers in their restart delay, and when the first of these ends.
     backing_off: WaitReasons,
     backing_off_until: Option<Instant>,
@@ -128,7 +128,7 @@ impl PodState {
             probes: passed_startup(shown),
             in_hook: None,
             failures: WaitReasons::new(),
-            not_before: OrdMap::new(),
+            not_before: BTreeMap::new(),
             backing_off: WaitReasons::new(),
             backing_off_until: None,
             backoffs: Backoffs::default(),
@@ -564,7 +564,7 @@ impl PodState {
     /// Starts, restarts and kills containers as the plan says.
     fn keep(&mut self, facts: &Facts, actions: &mut Vec<Action>) {
         self.not_before.retain(|_, at| *at > facts.instant);
-        let held: OrdSet<String> = self.not_before.keys().cloned().gather();
+        let held: BTreeSet<String> = self.not_before.keys().cloned().gather();
         let input = plan::Input {
             pod: &self.pod,
             observed: &self.observed,

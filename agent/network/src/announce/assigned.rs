@@ -1,15 +1,14 @@
 //! The addresses that the leading server last gave this node, for a start without a server.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
-
-use coracle_apimachinery::collections::OrdSet;
 
 use crate::ipam::write_by_rename;
 
 #[derive(Debug)]
 pub(super) struct Assigned {
-    pub addresses: OrdSet<IpAddr>,
+    pub addresses: BTreeSet<IpAddr>,
     /// `None` writes nothing.
     pub file: Option<PathBuf>,
 }
@@ -20,7 +19,7 @@ impl Assigned {
         Self { addresses: stored.unwrap_or_default(), file }
     }
 
-    pub fn set(&mut self, addresses: OrdSet<IpAddr>) {
+    pub fn set(&mut self, addresses: BTreeSet<IpAddr>) {
         if std::mem::replace(&mut self.addresses, addresses) != self.addresses
             && let Some(file) = &self.file
             && let Err(error) = write_by_rename(file, &self.addresses)

@@ -28,11 +28,11 @@ pub(crate) mod redirect;
 mod responder;
 pub mod segment;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::load_balancer::Announcements;
 use coracle_tasks::Task;
@@ -66,7 +66,7 @@ enum Input {
 #[derive(Debug)]
 struct Order {
     /// What to announce; `None` changes nothing.
-    addresses: Option<OrdSet<IpAddr>>,
+    addresses: Option<BTreeSet<IpAddr>>,
     answer: oneshot::Sender<Announcements>,
 }
 
@@ -82,7 +82,7 @@ impl Announcer {
                 responder: Responder::default(),
                 confirmed: None,
                 assigned: Assigned::load(file.clone()),
-                unclaimed: OrdSet::new(),
+                unclaimed: BTreeSet::new(),
             };
             Box::pin(worker.run(received))
         }));
@@ -101,7 +101,7 @@ impl Announcer {
     }
 
     /// Announces these addresses and no others, when they are given. Returns what is announced then; `None` after the end.
-    pub async fn announce(&self, addresses: Option<OrdSet<IpAddr>>) -> Option<Announcements> {
+    pub async fn announce(&self, addresses: Option<BTreeSet<IpAddr>>) -> Option<Announcements> {
         let (answer, answered) = oneshot::channel();
         self.orders.send(Input::Order(Order { addresses, answer })).await.ok()?;
         answered.await.ok()
@@ -116,7 +116,7 @@ struct Worker {
     confirmed: Option<Instant>,
     assigned: Assigned,
     /// Addresses that were probed without a response.
-    unclaimed: OrdSet<IpAddr>,
+    unclaimed: BTreeSet<IpAddr>,
 }
 
 impl Worker {
@@ -173,7 +173,7 @@ impl Worker {
         }
     }
 
-    fn hold(&mut self, addresses: &OrdSet<IpAddr>, segments: &[Segment]) {
+    fn hold(&mut self, addresses: &BTreeSet<IpAddr>, segments: &[Segment]) {
         let node_ips = self.node_ips.borrow().clone();
         self.responder.retain(|ip, link, mac| {
             let is_link = |segment: &Segment| (segment.link, segment.mac) == (link, mac);

@@ -1,10 +1,10 @@
 //! Responds to ARP and NDP requests for addresses that no link has, announces them, and notices other machines that use them.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use tokio::time::Instant;
 
 use super::arp::{self, Arp};
@@ -48,7 +48,7 @@ struct Held {
 /// The addresses and the sockets of their families. It responds only while [`Responder::next_claim`] is polled.
 #[derive(Debug, Default)]
 pub(super) struct Responder {
-    held: OrdMap<IpAddr, Held>,
+    held: BTreeMap<IpAddr, Held>,
     arp: Option<PacketSocket>,
     ndp: Option<PacketSocket>,
 }

@@ -1,7 +1,8 @@
 //! Stands between the watch of EndpointSlices and its followers, and holds its events back while the node decides by itself.
 
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::client::watch::{Event, RawObject};
-use coracle_apimachinery::collections::OrdMap;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -10,7 +11,7 @@ use crate::proxy::model::Key;
 use crate::recall::{self, Recorder};
 
 /// EndpointSlices by name.
-pub type Slices = OrdMap<Key, RawObject>;
+pub type Slices = BTreeMap<Key, RawObject>;
 
 pub(crate) struct Gate {
     followers: Vec<Follower>,

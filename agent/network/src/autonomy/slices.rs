@@ -1,11 +1,11 @@
 //! Corrects EndpointSlices as their controller would, by what one node can observe. Pure.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use coracle_apimachinery::address::not_endpoint;
 use coracle_apimachinery::client::watch::RawObject;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::conditions::is_true;
 use coracle_apimachinery::json;
 use coracle_apimachinery::selector::{Labels, Selector};
@@ -58,9 +58,9 @@ impl OwnPod {
     }
 
     /// The numbers of its named ports, by name and protocol.
-    fn named_ports(&self) -> OrdMap<(&str, &str), i32> {
+    fn named_ports(&self) -> BTreeMap<(&str, &str), i32> {
         let sidecars = containers::init_containers(&self.pod).iter().filter(|one| containers::is_sidecar(one));
-        let mut named = OrdMap::new();
+        let mut named = BTreeMap::new();
         for port in
             containers::spec(&self.pod).containers.iter().chain(sidecars).flat_map(|one| one.ports.iter().flatten())
         {
@@ -84,7 +84,7 @@ pub(super) struct Observed<'a> {
 impl Observed<'_> {
     /// Changes and adds slices.
     pub(super) fn correct(&self, services: &[RawObject], slices: &mut Slices) {
-        let mut by_service = OrdMap::<Key, Vec<EndpointSlice>>::new();
+        let mut by_service = BTreeMap::<Key, Vec<EndpointSlice>>::new();
         for object in slices.values() {
             let Ok(slice) = json::from_slice::<EndpointSlice>(&object.json) else { continue };
             if let Some(name) =
@@ -93,7 +93,7 @@ impl Observed<'_> {
                 by_service.entry(Key { namespace: object.namespace.clone(), name }).or_default().push(slice);
             }
         }
-        let mut budgets = OrdMap::new();
+        let mut budgets = BTreeMap::new();
         for service in services {
             let Some(spec) = json::from_slice::<Service>(&service.json).ok().and_then(|one| one.spec) else { continue };
             let before = by_service.remove(&key(service)).unwrap_or_default();
@@ -125,7 +125,7 @@ impl Observed<'_> {
             return;
         }
         let pods = || self.pods.iter().filter(|own| containers::namespace(&own.pod) == service.namespace);
-        let mut listed = OrdSet::new();
+        let mut listed = BTreeSet::new();
         let mut update = |endpoint: &mut Endpoint| {
             let is_here = endpoint.node_name.as_deref() == Some(self.node_name);
             let Some(target) = endpoint.target_ref.as_ref().filter(|_| is_here) else { return true };

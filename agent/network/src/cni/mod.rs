@@ -30,11 +30,11 @@ mod protocol;
 mod record;
 mod upkeep;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::Findings;
 use coracle_common::overlay::OverlayBackend;
@@ -174,9 +174,9 @@ pub(crate) struct Cni {
     /// Changes only to true.
     pub(crate) active: watch::Sender<bool>,
     /// By the id of the sandbox.
-    records: Mutex<OrdMap<String, Record>>,
+    records: Mutex<BTreeMap<String, Record>>,
     /// By uid: the operations on one pod run one at a time.
-    turns: Mutex<OrdMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    turns: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
     /// ADD and DEL share it, and GC holds it alone.
     operations: RwLock<()>,
     /// The cleanup has work.
@@ -381,7 +381,7 @@ impl Cni {
     }
 
     /// Leaves the pods that are not in `live` to the cleanup, and returns their uids.
-    pub(crate) fn retain(&self, live: &OrdSet<String>) -> Vec<String> {
+    pub(crate) fn retain(&self, live: &BTreeSet<String>) -> Vec<String> {
         let mut lost = Vec::new();
         for record in self.records.lock().values_mut() {
             if record.state == State::Attached && !live.contains(&record.pod.uid) {

@@ -1,10 +1,10 @@
 //! The likely cause of a probe that failed, and what helps.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::findings::Code;
 use coracle_common::ingress::NODE_LABEL;
 use coracle_common::overlay::OverlayBackend;
@@ -141,7 +141,7 @@ impl Setup {
         })
     }
 
-    pub(super) fn explain_peer(&self, peer: &Peer, answers: Answers, relayed: &OrdSet<String>) -> Option<Failure> {
+    pub(super) fn explain_peer(&self, peer: &Peer, answers: Answers, relayed: &BTreeSet<String>) -> Option<Failure> {
         let problem = Answers { machine: true, ..answers }.problem()?;
         let (own, other) = (&self.node_name, &peer.node);
         let is_silent = !(answers.small || answers.large || answers.datagram);
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn the_remedy_for_a_relayed_node_names_the_server_and_only_for_lost_large_packets_the_mtu() {
         let folder = tempfile::tempdir().unwrap();
-        publish_relayed(folder.path(), &OrdSet::from(["home".to_owned()]));
+        publish_relayed(folder.path(), &BTreeSet::from(["home".to_owned()]));
         let relayed = relayed_nodes(folder.path());
         let (machine, overlay) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([10, 42, 1, 0]));
         let peer = Peer { node: "home".to_owned(), machine, overlay, mtu: 1450 };
@@ -237,7 +237,7 @@ mod tests {
                 assert_eq!(failure.remedy.ends_with(PATH_MTU_REMEDY), answers.small, "{failure:?}");
                 assert!(!failure.remedy.contains("UDP"), "{failure:?}");
             }
-            let direct = setup(backend).explain_peer(&peer, small, &OrdSet::new()).unwrap();
+            let direct = setup(backend).explain_peer(&peer, small, &BTreeSet::new()).unwrap();
             assert!(direct.remedy.contains("between the machines"), "{direct:?}");
         }
     }

@@ -7,13 +7,13 @@
 mod causes;
 mod pod;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use coracle_apimachinery::collections::OrdSet;
 use ipnet::IpNet;
 use rand::seq::SliceRandom;
 use serde::{Deserialize, Serialize};
@@ -155,13 +155,13 @@ pub fn publish_ingress(agent_dir: &Path, ports: &[u16]) {
 }
 
 /// Records the nodes whose traffic goes to the relay. Blocking.
-pub(crate) fn publish_relayed(agent_dir: &Path, nodes: &OrdSet<String>) {
+pub(crate) fn publish_relayed(agent_dir: &Path, nodes: &BTreeSet<String>) {
     if let Err(error) = write_by_rename(&agent_dir.join(RELAYED_FILE), nodes) {
         tracing::warn!(%error, "failed to record the relayed nodes for `coracle status`");
     }
 }
 
-fn relayed_nodes(agent_dir: &Path) -> OrdSet<String> {
+fn relayed_nodes(agent_dir: &Path) -> BTreeSet<String> {
     let bytes = std::fs::read(agent_dir.join(RELAYED_FILE)).unwrap_or_default();
     serde_json::from_slice(&bytes).unwrap_or_default()
 }

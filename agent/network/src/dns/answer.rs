@@ -222,7 +222,7 @@ impl Resolution {
 #[cfg(test)]
 mod tests {
 
-    use coracle_apimachinery::collections::OrdSet;
+    use std::collections::BTreeSet;
 
     use super::super::testing::{index, lines, query, record, resolve};
     use super::*;
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn aliases_come_first_and_in_order_while_addresses_are_shuffled() {
-        let mut firsts = OrdSet::new();
+        let mut firsts = BTreeSet::new();
         for _ in 0..20 {
             let answers = lines(&decided(&query("twice.n.svc.cluster.local.", RecordType::A)).finish().answers);
             assert_eq!(answers[0], "twice.n.svc.cluster.local. 5 IN CNAME once.n.svc.cluster.local.");

@@ -1,8 +1,8 @@
 //! Whose share a client of the responder takes.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_tasks::fair::Owner;
 use parking_lot::RwLock;
 
@@ -10,7 +10,7 @@ use crate::ipam::Attachment;
 
 /// The pods of this node, by address. They come from its own attachments, because a tenant can put any address into an EndpointSlice.
 #[derive(Debug, Default)]
-pub(crate) struct Clients(RwLock<OrdMap<IpAddr, Pod>>);
+pub(crate) struct Clients(RwLock<BTreeMap<IpAddr, Pod>>);
 
 #[derive(Debug)]
 struct Pod {

@@ -1,11 +1,10 @@
 //! What k3s's Corefile does, extended by the ConfigMap `kube-system/coredns-custom`: keys `*.override` add directives to the
 //! default server block, keys `*.server` add server blocks. A line that is not understood is reported and has no effect.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::dns::wire;
 use hickory_proto::rr::Name;
 
@@ -66,7 +65,7 @@ impl Config {
         let cache = Some(Lifetimes { success: 30, denial: 30 });
         let mut default = Block { nodes: true, cluster: true, cache, shuffle: true, ..Block::default() };
         let mut others = HashMap::new();
-        let mut parser = Parser { data, domain, own, problems: Vec::new(), files: OrdSet::new(), words: 0 };
+        let mut parser = Parser { data, domain, own, problems: Vec::new(), files: BTreeSet::new(), words: 0 };
         let mut messages = Vec::new();
         let is_imported = |key: &str| key.ends_with(".override") || key.ends_with(".server");
         for (key, text) in data.iter().filter(|(key, _)| is_imported(key)) {
@@ -116,7 +115,7 @@ struct Parser<'a> {
     /// Of the current key.
     problems: Vec<Problem>,
     /// Keys that `hosts` has read.
-    files: OrdSet<String>,
+    files: BTreeSet<String>,
     words: usize,
 }
 

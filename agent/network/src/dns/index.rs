@@ -4,11 +4,10 @@
 //! The index is changed a Service at a time and read under a short lock; a reader sees a Service as it was before or
 //! after a change.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use tokio::sync::watch;
 
@@ -141,13 +140,13 @@ pub struct Index {
     /// The cluster's domain, lower case, as labels.
     zone: Vec<String>,
     services: HashMap<Key, Arc<Service>>,
-    slices: HashMap<Key, OrdMap<String, Arc<Slice>>>,
+    slices: HashMap<Key, BTreeMap<String, Arc<Slice>>>,
     slice_owner: HashMap<Key, Key>,
     namespaces: HashSet<String>,
     /// Internal addresses by the name of the node.
-    nodes: OrdMap<String, Vec<IpAddr>>,
+    nodes: BTreeMap<String, Vec<IpAddr>>,
     /// Names of addresses.
-    reverse: HashMap<IpAddr, OrdSet<String>>,
+    reverse: HashMap<IpAddr, BTreeSet<String>>,
     /// Addresses of the responder.
     own: Vec<IpAddr>,
     /// Without them, every name leads to the address in its object.
@@ -364,7 +363,7 @@ impl Index {
     }
 
     fn slices_of(&self, key: &Key) -> impl Iterator<Item = &Slice> {
-        self.slices.get(key).into_iter().flat_map(OrdMap::values).map(Arc::as_ref)
+        self.slices.get(key).into_iter().flat_map(BTreeMap::values).map(Arc::as_ref)
     }
 
     fn service(&self, service: &str, namespace: &str, kind: Kind) -> Answer {
@@ -419,7 +418,7 @@ impl Index {
         match kind {
             _ if servers.is_empty() => Answer::NoName,
             Kind::Srv => weighted(servers),
-            _ => addresses(&Vec::from_iter(servers.into_values().flat_map(|it| it.1).gather::<OrdSet<_>>()), kind),
+            _ => addresses(&Vec::from_iter(servers.into_values().flat_map(|it| it.1).gather::<BTreeSet<_>>()), kind),
         }
     }
 
@@ -428,7 +427,7 @@ impl Index {
         if service.ips.is_empty() {
             return self.endpoint_servers(key, None, wanted);
         }
-        let ports: OrdSet<u16> = service.ports.iter().filter(|port| wanted(port)).map(|port| port.port).gather();
+        let ports: BTreeSet<u16> = service.ports.iter().filter(|port| wanted(port)).map(|port| port.port).gather();
         let target =
             (!ports.is_empty()).then(|| (self.service_name(key), (ports, service.ips.iter().copied().collect())));
         target.into_iter().collect()
@@ -457,14 +456,14 @@ impl Index {
 }
 
 /// Ports and addresses by the target of SRV records.
-type Targets = OrdMap<String, (OrdSet<u16>, OrdSet<IpAddr>)>;
+type Targets = BTreeMap<String, (BTreeSet<u16>, BTreeSet<IpAddr>)>;
 
 fn addresses(ips: &[IpAddr], kind: Kind) -> Answer {
     Answer::Data(ips.iter().filter(|ip| kind.wants(**ip)).map(|ip| Data::Address(*ip)).collect())
 }
 
 fn distinct_addresses(ips: impl Iterator<Item = IpAddr>, kind: Kind) -> Answer {
-    let ips: OrdSet<IpAddr> = ips.filter(|ip| kind.wants(*ip)).take(MAX_RECORDS).gather();
+    let ips: BTreeSet<IpAddr> = ips.filter(|ip| kind.wants(*ip)).take(MAX_RECORDS).gather();
     addresses(&Vec::from_iter(ips), kind)
 }
 

@@ -51,6 +51,7 @@ pub(crate) mod testing;
 pub mod upstream;
 pub mod zone;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -58,7 +59,6 @@ use std::sync::atomic::Ordering;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::quarantine::{self, SetAside, Work};
 use coracle_common::findings::Findings;
 use coracle_tasks::budget::Budget;
@@ -139,7 +139,7 @@ pub(crate) struct Objects {
     pub client: Client,
     pub events: mpsc::UnboundedReceiver<(Source, Event)>,
     /// The collections whose events begin with a copy from disk.
-    pub recalled: OrdSet<Source>,
+    pub recalled: BTreeSet<Source>,
     /// Cancelled when the copies on disk are current, after shutdown.
     pub recorded: CancellationToken,
     pub detours: watch::Receiver<Detours>,
@@ -210,11 +210,11 @@ struct Loaded {
 /// What the lists in progress have not shown yet, and which lists are complete.
 #[derive(Debug, Default)]
 struct Listed {
-    services: Option<OrdSet<Key>>,
-    slices: Option<OrdSet<Key>>,
-    namespaces: Option<OrdSet<String>>,
-    nodes: Option<OrdSet<String>>,
-    complete: OrdSet<Source>,
+    services: Option<BTreeSet<Key>>,
+    slices: Option<BTreeSet<Key>>,
+    namespaces: Option<BTreeSet<String>>,
+    nodes: Option<BTreeSet<String>>,
+    complete: BTreeSet<Source>,
 }
 
 /// The only writer of the index and the server blocks.
@@ -285,7 +285,7 @@ impl Updater {
         }
     }
 
-    fn loaded(&self, recalled: &OrdSet<Source>) -> Loaded {
+    fn loaded(&self, recalled: &BTreeSet<Source>) -> Loaded {
         Loaded {
             recalled: recalled.is_subset(&self.listed.complete),
             listed: self.shared.ready.load(Ordering::Acquire),
@@ -293,7 +293,7 @@ impl Updater {
     }
 }
 
-fn services(index: &mut Index, unseen: &mut Option<OrdSet<Key>>, event: Event) {
+fn services(index: &mut Index, unseen: &mut Option<BTreeSet<Key>>, event: Event) {
     match event {
         Event::Restarted => *unseen = Some(index.service_keys().into_iter().collect()),
         Event::Synced => {
@@ -313,7 +313,7 @@ fn services(index: &mut Index, unseen: &mut Option<OrdSet<Key>>, event: Event) {
     }
 }
 
-fn slices(index: &mut Index, unseen: &mut Option<OrdSet<Key>>, event: Event) {
+fn slices(index: &mut Index, unseen: &mut Option<BTreeSet<Key>>, event: Event) {
     match event {
         Event::Restarted => *unseen = Some(index.slice_keys().into_iter().collect()),
         Event::Synced => {
@@ -333,7 +333,7 @@ fn slices(index: &mut Index, unseen: &mut Option<OrdSet<Key>>, event: Event) {
     }
 }
 
-fn namespaces(index: &mut Index, unseen: &mut Option<OrdSet<String>>, event: Event) {
+fn namespaces(index: &mut Index, unseen: &mut Option<BTreeSet<String>>, event: Event) {
     match event {
         Event::Restarted => *unseen = Some(index.namespace_keys().into_iter().collect()),
         Event::Synced => {
@@ -349,7 +349,7 @@ fn namespaces(index: &mut Index, unseen: &mut Option<OrdSet<String>>, event: Eve
     }
 }
 
-fn nodes(index: &mut Index, unseen: &mut Option<OrdSet<String>>, event: Event) {
+fn nodes(index: &mut Index, unseen: &mut Option<BTreeSet<String>>, event: Event) {
     match event {
         Event::Restarted => *unseen = Some(index.node_keys().into_iter().collect()),
         Event::Synced => unseen.take().into_iter().flatten().for_each(|name| index.set_node(&name, Vec::new())),

@@ -1,8 +1,8 @@
 //! Records of the cluster zone and of nodes, from the index. Pure.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::dns::wire::name;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
@@ -94,7 +94,7 @@ pub fn add_pointers(response: &mut Message, question: &Query, names: Vec<String>
 }
 
 fn add(response: &mut Message, owner: &Name, data: &[Data], ttl: u32) {
-    let mut seen = OrdSet::new();
+    let mut seen = BTreeSet::new();
     for item in data {
         let record = match item {
             Data::Address(ip) => Some(address(*ip)),

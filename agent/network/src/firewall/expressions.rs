@@ -1,8 +1,6 @@
 //! Evaluates the nftables rules of other programs for a [`Packet`]. The numbers are those of `linux/netfilter/nf_tables.h`.
 
-use std::collections::HashMap;
-
-use coracle_apimachinery::collections::OrdSet;
+use std::collections::{BTreeSet, HashMap};
 
 use super::verdict::{self, Action, Packet, STATE_NEW, Source, TCP_SYN, Truth};
 use crate::netlink::Socket;
@@ -37,7 +35,7 @@ struct Rule<'a> {
 }
 
 /// Whether a base chain drops the packet for certain, without the rules whose handles are `skipped`.
-pub fn drops(socket: &mut Socket, chain: &ChainInfo, packet: &Packet, skipped: &OrdSet<u64>) -> bool {
+pub fn drops(socket: &mut Socket, chain: &ChainInfo, packet: &Packet, skipped: &BTreeSet<u64>) -> bool {
     let mut steps = |name: &String| {
         let mut rules = Vec::new();
         let collect = |payload: &[u8]| {

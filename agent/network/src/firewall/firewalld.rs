@@ -3,12 +3,12 @@
 //!
 //! The table decides whether the program runs: it must be in this network namespace, and lack one of our bindings.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::overlay::OverlayBackend;
 
 use crate::ipam::write_by_rename;
@@ -100,7 +100,7 @@ impl Bindings {
         std::fs::remove_file(&self.file).map_err(unremoved)
     }
 
-    fn missing(&self) -> Result<OrdSet<String>, NetlinkError> {
+    fn missing(&self) -> Result<BTreeSet<String>, NetlinkError> {
         let mut socket = Socket::netfilter()?;
         let mut missing: Vec<&Binding> = self.all.iter().collect();
         let mut has_rules = false;
@@ -132,11 +132,11 @@ pub fn remove(agent_dir: &Path) -> Result<(), NetworkError> {
     std::fs::remove_file(&path).map_err(|source| NetworkError::Storage { step: "remove", path, source })
 }
 
-fn read(file: &Path) -> OrdSet<String> {
+fn read(file: &Path) -> BTreeSet<String> {
     std::fs::read(file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
 }
 
-fn firewall_cmd(verb: &str, options: &OrdSet<String>) -> Result<(), NetworkError> {
+fn firewall_cmd(verb: &str, options: &BTreeSet<String>) -> Result<(), NetworkError> {
     let options = options.iter().map(|option| format!("--{verb}-{option}"));
     let arguments: Vec<String> = std::iter::once("--zone=trusted".to_owned()).chain(options).collect();
     // The program takes interfaces or sources in one call, not both.

@@ -3,7 +3,7 @@
 //! No iptables program is involved: the host may have none, or one that misreads what another version has written. Each table changes
 //! in one step, and what stays keeps its bytes and counters.
 
-use coracle_apimachinery::collections::OrdSet;
+use std::collections::BTreeSet;
 
 use super::legacy;
 use crate::NetworkError;
@@ -43,9 +43,9 @@ impl Rule {
 #[derive(Debug, Default)]
 pub struct Selection {
     /// These go with their rules, and with all rules that lead to them.
-    pub chains: OrdSet<String>,
+    pub chains: BTreeSet<String>,
     /// Further rules.
-    pub rules: OrdSet<u64>,
+    pub rules: BTreeSet<u64>,
 }
 
 impl Selection {
@@ -73,7 +73,7 @@ pub fn table(name: &str, select: Select<'_>) -> Result<(), NetworkError> {
 }
 
 /// The handles of the rules that [`table`] would remove from the table of a chain.
-pub(super) fn selected(socket: &mut Socket, chain: &ChainInfo, select: Select<'_>) -> OrdSet<u64> {
+pub(super) fn selected(socket: &mut Socket, chain: &ChainInfo, select: Select<'_>) -> BTreeSet<u64> {
     let family = [Family::Ip, Family::Ip6].into_iter().find(|family| family.number() == chain.family);
     let listing = family.and_then(|family| list(socket, family, &chain.table).ok()).unwrap_or_default();
     let selection = select(&listing);

@@ -1,8 +1,8 @@
 //! Policy routing rules (ip-rule(8)), and the routes and links of other programs.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_host::addresses::is_global;
 use ipnet::IpNet;
 
@@ -244,7 +244,7 @@ pub fn concerns_routing(kind: u16, payload: &[u8], ranges: &[IpNet]) -> bool {
 
 /// Whether a notification is about a change in how a pod reaches other networks than `pod_ranges`. The link, addresses and routes
 /// with which every sandbox begins are no such change. Those routes have no other next hops than `gateways`.
-pub fn may_divert(header: &Header, payload: &[u8], pod_ranges: &[IpNet], gateways: &OrdSet<IpAddr>) -> bool {
+pub fn may_divert(header: &Header, payload: &[u8], pod_ranges: &[IpNet], gateways: &BTreeSet<IpAddr>) -> bool {
     if !header.is_from_peer {
         return false;
     }

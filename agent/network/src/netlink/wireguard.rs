@@ -1,10 +1,10 @@
 //! Keys and peers of WireGuard links, over generic netlink (`linux/wireguard.h`).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use ipnet::IpNet;
 
 use super::message::{ACK, Batch, DUMP, Writer, attribute, attributes};
@@ -95,7 +95,7 @@ pub struct Peer {
     /// Where packets go. The kernel replaces it with the source of each authentic packet.
     pub endpoint: Option<SocketAddr>,
     /// The destinations that lead to this peer, and the only sources that are accepted from it.
-    pub allowed: OrdSet<IpNet>,
+    pub allowed: BTreeSet<IpNet>,
     /// Seconds of silence after which an empty packet is sent.
     pub keepalive: u16,
     /// The last completed handshake. It cannot be set.
@@ -112,7 +112,7 @@ pub struct Device {
     /// The UDP port that it listens on.
     pub port: u16,
     /// By their keys.
-    pub peers: OrdMap<PublicKey, Peer>,
+    pub peers: BTreeMap<PublicKey, Peer>,
 }
 
 /// One change of a link.

@@ -1,10 +1,10 @@
 //! Keeps the node's detours current, and passes them to the parts that use the addresses of other nodes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use coracle_apimachinery::client::watch::Event;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::defaults;
 use coracle_tasks::Task;
 use parking_lot::Mutex;
@@ -69,10 +69,10 @@ impl DetourPublisher {
     /// This is a task of its own, so that a slow disk delays no detour. Its first write replaces that of an earlier process.
     async fn record_relayed(self: Arc<Self>) {
         let mut paths = self.network.paths();
-        let mut recorded: Option<OrdSet<String>> = None;
+        let mut recorded: Option<BTreeSet<String>> = None;
         paths.mark_changed();
         while paths.changed().await.is_ok() {
-            let relayed: OrdSet<String> = {
+            let relayed: BTreeSet<String> = {
                 let table = paths.borrow();
                 table.iter().filter(|(_, peer)| peer.path.uses_relay()).map(|(node, _)| node.clone()).collect()
             };

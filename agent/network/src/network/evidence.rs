@@ -1,10 +1,10 @@
 //! What the kernel knows about the connections of pods, read when a diagnosis requests it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::evidence::connection::{Connection, Outcome, Peer};
 use coracle_common::evidence::{Evidence, Source};
@@ -53,10 +53,10 @@ struct Reading<'a> {
     /// The pod ranges of this node.
     ranges: &'a [IpNet],
     /// The pods of this node by address, also those that have ended.
-    local: &'a OrdMap<IpAddr, Key>,
+    local: &'a BTreeMap<IpAddr, Key>,
     handovers: &'a Handovers,
     drops: &'a Drops,
-    entries: OrdMap<(&'a Key, Outcome), OrdSet<Entry>>,
+    entries: BTreeMap<(&'a Key, Outcome), BTreeSet<Entry>>,
 }
 
 impl Network {
@@ -103,7 +103,7 @@ impl Network {
             local: &local,
             handovers: &handovers,
             drops: &drops,
-            entries: OrdMap::new(),
+            entries: BTreeMap::new(),
         };
         reading.add_drops();
         if let Err(error) = reading.add_connections(with_calls) {
@@ -241,8 +241,8 @@ impl<'a> Reading<'a> {
 }
 
 /// Leaves out the addresses that another pod has got since.
-fn by_address(pods: impl Iterator<Item = Attachment>, handovers: &Handovers) -> OrdMap<IpAddr, Key> {
-    let mut local = OrdMap::new();
+fn by_address(pods: impl Iterator<Item = Attachment>, handovers: &Handovers) -> BTreeMap<IpAddr, Key> {
+    let mut local = BTreeMap::new();
     for pod in pods {
         let key = Key { namespace: pod.namespace, name: pod.name };
         let own = pod.ips.into_iter().filter(|ip| handovers.get(ip).is_none_or(|(uid, _)| *uid == pod.uid));
@@ -278,7 +278,7 @@ mod tests {
                 local: &local,
                 handovers: &handovers,
                 drops: &drops,
-                entries: OrdMap::new(),
+                entries: BTreeMap::new(),
             };
             reading.add_drops();
             Vec::from_iter(reading.into_evidence().failed_connections.iter().map(|connection| connection.port))
@@ -291,7 +291,7 @@ mod tests {
     fn another_node_is_not_taken_for_a_deleted_pod() {
         let config = crate::tests::config("0", "n1", "/nonexistent".as_ref());
         let destination = IpAddr::from([10, 42, 1, 5]);
-        let local = OrdMap::from([(destination, Key { namespace: "shop".into(), name: "web".into() })]);
+        let local = BTreeMap::from([(destination, Key { namespace: "shop".into(), name: "web".into() })]);
         for (last, peer) in [(1, Peer::Other), (5, Peer::Pod)] {
             let source = IpAddr::from([10, 42, 0, last]);
             let ingress = vec![Attempt { source, destination, protocol: 6, port: 80, age: Duration::ZERO }];
@@ -301,7 +301,7 @@ mod tests {
                 local: &local,
                 handovers: &Handovers::new(),
                 drops: &Drops { ingress, ..Drops::default() },
-                entries: OrdMap::new(),
+                entries: BTreeMap::new(),
             };
             reading.add_drops();
             assert_eq!(reading.into_evidence().dropped_clients[0].peer, peer);

@@ -1,9 +1,9 @@
 //! Attaches pods to the node's network, and detaches them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -142,14 +142,14 @@ impl Network {
     }
 
     /// Links of this instance whose pod is not in `live` go, also those without a record.
-    async fn retain_pods(&self, live: &OrdSet<String>) -> Result<(), NetworkError> {
+    async fn retain_pods(&self, live: &BTreeSet<String>) -> Result<(), NetworkError> {
         let lost = self.inner.threads.cni.iter().flat_map(|cni| cni.retain(live)).collect::<Vec<_>>();
         let recorded: Vec<String> = self.inner.ipam.lock().attachments().map(|known| known.uid.clone()).collect();
         for uid in recorded.iter().filter(|uid| !live.contains(*uid)).chain(&lost) {
             self.detach_pod(uid).await?;
         }
         let instance = self.inner.config.instance_id.clone();
-        let keep: OrdSet<String> = live.iter().map(|uid| names::link_alias(&instance, uid)).gather();
+        let keep: BTreeSet<String> = live.iter().map(|uid| names::link_alias(&instance, uid)).gather();
         let lost = move |link: &Link| link.name.starts_with(names::LINK_PREFIX) && !keep.contains(&link.alias);
         on_thread(move || crate::teardown::delete_links(&instance, lost)).await
     }
@@ -178,7 +178,7 @@ impl PodNetwork for Network {
         async { self.detach_by_cni(uid).await.and(self.detach_pod(uid).await) }.boxed()
     }
 
-    fn retain<'a>(&'a self, live: &'a OrdSet<String>) -> BoxFuture<'a, Result<(), NetworkError>> {
+    fn retain<'a>(&'a self, live: &'a BTreeSet<String>) -> BoxFuture<'a, Result<(), NetworkError>> {
         self.retain_pods(live).boxed()
     }
 

@@ -1,9 +1,9 @@
 //! The overlay's access to the kernel: reads what there is and changes what differs.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use ipnet::IpNet;
 
@@ -42,9 +42,9 @@ pub struct Outcome {
     /// Number of changes.
     pub changes: usize,
     /// What remains to be done.
-    pub refusals: OrdSet<Refusal>,
+    pub refusals: BTreeSet<Refusal>,
     /// The links that are there, by their index.
-    pub links: OrdMap<Underlay, u32>,
+    pub links: BTreeMap<Underlay, u32>,
     /// The index of the WireGuard link, if it is there.
     pub wireguard: Option<u32>,
     /// The indexes of [`names::relay_links`], if they are there.
@@ -93,20 +93,20 @@ impl Kernel {
     }
 
     /// Destination and next hop of the routes that the overlay has now.
-    pub fn next_hops(&mut self) -> Result<OrdSet<(IpNet, IpAddr)>, NetlinkError> {
+    pub fn next_hops(&mut self) -> Result<BTreeSet<(IpNet, IpAddr)>, NetlinkError> {
         Ok(self.socket.own_routes()?.into_iter().filter_map(|route| Some((route.to, route.via?))).collect())
     }
 
     /// The ranges that are routed to the relay now.
-    pub fn relayed(&mut self, instance_id: &str) -> Result<OrdSet<IpNet>, NetlinkError> {
+    pub fn relayed(&mut self, instance_id: &str) -> Result<BTreeSet<IpNet>, NetlinkError> {
         let [name, _] = names::relay_links(instance_id);
-        let Some(link) = self.socket.link(&name)? else { return Ok(OrdSet::new()) };
+        let Some(link) = self.socket.link(&name)? else { return Ok(BTreeSet::new()) };
         Ok(self.socket.own_routes()?.iter().filter(|route| route.device == link.index).map(|route| route.to).gather())
     }
 
     /// The overlay addresses that VXLAN carries pod traffic to now, each with the address of its machine.
-    pub fn in_clear(&mut self, instance_id: &str) -> Result<OrdSet<(IpAddr, IpAddr)>, NetlinkError> {
-        let mut found = OrdSet::new();
+    pub fn in_clear(&mut self, instance_id: &str) -> Result<BTreeSet<(IpAddr, IpAddr)>, NetlinkError> {
+        let mut found = BTreeSet::new();
         for underlay in Underlay::ALL {
             let Some(link) = self.socket.link(&names::overlay_link(instance_id, underlay.is_ipv6()))? else { continue };
             let neighbours = self.socket.neighbours(link.index)?.into_iter().gather();
@@ -122,7 +122,7 @@ impl Kernel {
     /// The kernel could not be checked.
     pub fn sync(&mut self, own: &Own, desired: &Desired) -> Result<Outcome, NetlinkError> {
         let mut outcome = Outcome::default();
-        let mut indexes = OrdMap::new();
+        let mut indexes = BTreeMap::new();
         let relays = desired.ways.values().any(|way| matches!(way, PeerRoute::Relay { .. }));
         self.has_relayed = own.policy.relay != Consent::Refused && (self.has_relayed || relays);
         let has_other_paths =
@@ -236,7 +236,7 @@ impl Kernel {
     fn relay_links(
         &mut self,
         instance_id: &str,
-        addresses: &OrdSet<IpAddr>,
+        addresses: &BTreeSet<IpAddr>,
         outcome: &mut Outcome,
     ) -> Result<Option<[u32; 2]>, NetlinkError> {
         let [name, peer_name] = &names::relay_links(instance_id);
@@ -277,9 +277,9 @@ impl Kernel {
     }
 
     /// Adds the requests that leave a link with just these addresses.
-    fn set_addresses(&mut self, batch: &mut Batch, index: u32, wanted: &OrdSet<IpAddr>) -> Result<(), NetlinkError> {
+    fn set_addresses(&mut self, batch: &mut Batch, index: u32, wanted: &BTreeSet<IpAddr>) -> Result<(), NetlinkError> {
         let all = self.socket.addresses()?;
-        let found: OrdSet<IpAddr> = all.iter().filter(|(on, _)| *on == index).map(|(_, ip)| *ip).gather();
+        let found: BTreeSet<IpAddr> = all.iter().filter(|(on, _)| *on == index).map(|(_, ip)| *ip).gather();
         found.difference(wanted).for_each(|ip| batch.delete_address(index, IpNet::from(*ip)));
         wanted.difference(&found).for_each(|ip| batch.add_address(index, IpNet::from(*ip), SCOPE_UNIVERSE));
         Ok(())
@@ -287,8 +287,8 @@ impl Kernel {
 
     /// Addresses, neighbours and forwarding entries of a link.
     fn entries(&mut self, index: u32, wanted: &Link, outcome: &mut Outcome) -> Result<(), NetlinkError> {
-        let neighbours: OrdMap<_, _> = self.socket.neighbours(index)?.into_iter().gather();
-        let forwarding: OrdSet<_> = self.socket.forwarding(index)?.into_iter().gather();
+        let neighbours: BTreeMap<_, _> = self.socket.neighbours(index)?.into_iter().gather();
+        let forwarding: BTreeSet<_> = self.socket.forwarding(index)?.into_iter().gather();
         let mut batch = Batch::new();
         self.set_addresses(&mut batch, index, &wanted.addresses)?;
         for (ip, _) in neighbours.iter().filter(|(ip, _)| !wanted.neighbours.contains_key(*ip)) {
@@ -308,7 +308,7 @@ impl Kernel {
 
     fn routes(&mut self, wanted: &[Route], outcome: &mut Outcome) -> Result<(), NetlinkError> {
         let found = self.socket.own_routes()?;
-        let wanted: OrdMap<IpNet, &Route> = wanted.iter().map(|route| (route.to, route)).gather();
+        let wanted: BTreeMap<IpNet, &Route> = wanted.iter().map(|route| (route.to, route)).gather();
         let mut missing = wanted.clone();
         let mut batch = Batch::new();
         // What is in the way of another goes first.

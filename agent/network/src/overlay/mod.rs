@@ -32,6 +32,7 @@ pub mod plan;
 pub mod probe;
 pub mod wireguard;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -51,7 +52,6 @@ use super::nodes::Node;
 use super::perimeter::Perimeter;
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::overlay::{OverlayBackend, WIREGUARD_PORT};
@@ -86,9 +86,9 @@ pub(crate) enum Input {
     /// Another program changed the table of the perimeter.
     RulesChanged,
     /// These cluster IPs lie outside the configured ranges.
-    AddedServiceIps(OrdSet<IpAddr>),
+    AddedServiceIps(BTreeSet<IpAddr>),
     /// These ranges are proven to be reachable directly through these machines.
-    Direct(OrdSet<(IpNet, IpAddr)>),
+    Direct(BTreeSet<(IpNet, IpAddr)>),
     /// The cluster's settings for the relay and for encryption.
     Policy(Policy),
     /// All Namespaces were listed. If `kube-system` was not among them, the defaults apply.
@@ -96,12 +96,12 @@ pub(crate) enum Input {
     /// This target awaited a proof, and has responded.
     Proven(Target),
     /// These ranges are to be routed to the relay.
-    Relayed(OrdSet<IpNet>),
+    Relayed(BTreeSet<IpNet>),
     /// The WireGuard key was rotated.
     Key(PrivateKey),
     /// Answer when everything said before is in the kernel.
     #[cfg(test)]
-    Barrier(std::sync::mpsc::Sender<OrdSet<Refusal>>),
+    Barrier(std::sync::mpsc::Sender<BTreeSet<Refusal>>),
 }
 
 /// Starts the overlay of a node, with the task that its backend needs.
@@ -199,13 +199,13 @@ pub(crate) fn start(
         node_ips: config.node_ips.clone(),
         kernel,
         devices,
-        nodes: OrdMap::new(),
+        nodes: BTreeMap::new(),
         unseen: None,
         listed: false,
         has_policy: false,
         lacks_wireguard: false,
         dirty: true,
-        reported: OrdSet::new(),
+        reported: BTreeSet::new(),
         findings: config.findings.clone(),
         retry: None,
         relist,
@@ -252,9 +252,9 @@ struct Worker {
     kernel: Kernel,
     /// Shared with the thread that listens.
     devices: Devices,
-    nodes: OrdMap<String, Node>,
+    nodes: BTreeMap<String, Node>,
     /// Nodes that the list in progress has not shown yet.
-    unseen: Option<OrdSet<String>>,
+    unseen: Option<BTreeSet<String>>,
     /// All nodes were listed once.
     listed: bool,
     /// The policy has arrived. A guess could send in clear, or move the pairs of a running node.
@@ -264,14 +264,14 @@ struct Worker {
     /// The kernel may differ from the plan. Most events of Nodes are status updates, which change nothing here.
     dirty: bool,
     /// What has been logged and is still so.
-    reported: OrdSet<Refusal>,
+    reported: BTreeSet<Refusal>,
     findings: Findings,
     /// When to check again although nothing is new.
     retry: Option<Duration>,
     /// Has the nodes listed anew.
     relist: Box<dyn Fn() + Send>,
     /// Asks new peers; started with the first one.
-    probe: Option<Mailbox<OrdSet<Peer>>>,
+    probe: Option<Mailbox<BTreeSet<Peer>>>,
     /// With VXLAN and WireGuard.
     tunnel: Option<Tunnel>,
     routes_directly: bool,
@@ -284,7 +284,7 @@ struct Worker {
     paths: Paths,
     informer: Informer<Input>,
     #[cfg(test)]
-    barriers: Vec<std::sync::mpsc::Sender<OrdSet<Refusal>>>,
+    barriers: Vec<std::sync::mpsc::Sender<BTreeSet<Refusal>>>,
 }
 
 impl Worker {
@@ -439,7 +439,7 @@ impl Worker {
                 });
                 outcome.refusals.into_iter().chain(unreachable).collect()
             }
-            Err(error) => OrdSet::from([Refusal { what: explain(&error), remedy: "" }]),
+            Err(error) => BTreeSet::from([Refusal { what: explain(&error), remedy: "" }]),
         };
         for new in refusals.difference(&self.reported) {
             tracing::error!(what = new.what, remedy = new.remedy, "some pods on other nodes are unreachable");

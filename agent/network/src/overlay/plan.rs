@@ -1,9 +1,9 @@
 //! What the kernel is to hold so that pods of all nodes reach each other. Pure: nodes in, links, routes, neighbours and
 //! forwarding entries out, and the difference to what the kernel holds.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::overlay::{OverlayBackend, VXLAN_PORT};
 use ipnet::IpNet;
@@ -69,13 +69,13 @@ pub struct Own {
     /// The subnets of the own addresses, with their links. Empty without direct routing.
     pub segments: Vec<(u32, IpNet)>,
     /// The ranges that are proven to be reachable directly through these machines.
-    pub direct: OrdSet<(IpNet, IpAddr)>,
+    pub direct: BTreeSet<(IpNet, IpAddr)>,
     /// What the administrator has decided.
     pub policy: Policy,
     /// The ranges for which the relay was chosen.
-    pub relayed: OrdSet<IpNet>,
+    pub relayed: BTreeSet<IpNet>,
     /// The overlay addresses that VXLAN carries pod traffic to, each with the address of its machine.
-    pub in_clear: OrdSet<(IpAddr, IpAddr)>,
+    pub in_clear: BTreeSet<(IpAddr, IpAddr)>,
     /// The WireGuard link of a VXLAN cluster has its key and its port.
     pub has_wireguard: bool,
     /// A pair has needed encryption since the start. Packets for its pods must not take the default route after its Node is gone.
@@ -84,13 +84,13 @@ pub struct Own {
 
 impl Own {
     /// The other nodes that direct packets can be addressed to.
-    pub fn peers<'a>(&'a self, nodes: &'a OrdMap<String, Node>) -> impl Iterator<Item = &'a Node> {
+    pub fn peers<'a>(&'a self, nodes: &'a BTreeMap<String, Node>) -> impl Iterator<Item = &'a Node> {
         nodes.values().filter(move |node| node.name != self.node_name && !self.is_twin(nodes, node))
     }
 
     /// Whether direct packets for another Node would lead to this machine. It is either a former name of this machine, or
     /// another machine behind NAT.
-    pub fn is_twin(&self, nodes: &OrdMap<String, Node>, node: &Node) -> bool {
+    pub fn is_twin(&self, nodes: &BTreeMap<String, Node>, node: &Node) -> bool {
         if !node.internal_ips.iter().any(|ip| self.addresses.iter().any(|(own, _)| own == ip)) {
             return false;
         }
@@ -160,15 +160,15 @@ pub struct Link {
     /// The link itself.
     pub vxlan: Vxlan,
     /// Addresses of this node on it: what the node itself sends to pods of other nodes comes from them.
-    pub addresses: OrdSet<IpAddr>,
+    pub addresses: BTreeSet<IpAddr>,
     /// The other nodes' addresses on it, and their hardware addresses.
-    pub neighbours: OrdMap<IpAddr, Mac>,
+    pub neighbours: BTreeMap<IpAddr, Mac>,
     /// Which machine has which hardware address.
-    pub forwarding: OrdMap<Mac, IpAddr>,
+    pub forwarding: BTreeMap<Mac, IpAddr>,
 }
 
 /// Each neighbour of a VXLAN link with the address of its machine.
-pub fn machines(neighbours: &OrdMap<IpAddr, Mac>, forwarding: &OrdMap<Mac, IpAddr>) -> Vec<(IpAddr, IpAddr)> {
+pub fn machines(neighbours: &BTreeMap<IpAddr, Mac>, forwarding: &BTreeMap<Mac, IpAddr>) -> Vec<(IpAddr, IpAddr)> {
     neighbours.iter().filter_map(|(gateway, mac)| Some((*gateway, *forwarding.get(mac)?))).collect()
 }
 
@@ -178,7 +178,7 @@ pub struct WireguardLink {
     /// MTU in bytes.
     pub mtu: u32,
     /// As [`Link::addresses`].
-    pub addresses: OrdSet<IpAddr>,
+    pub addresses: BTreeSet<IpAddr>,
     /// Packets arrive on it while the routes to their senders lead elsewhere.
     pub has_other_paths: bool,
 }
@@ -207,17 +207,17 @@ pub enum PeerRoute {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Desired {
     /// At most one link per family underneath.
-    pub links: OrdMap<Underlay, Link>,
+    pub links: BTreeMap<Underlay, Link>,
     /// With that backend, or if a pair of a VXLAN cluster needs encryption.
     pub wireguard: Option<WireguardLink>,
     /// The ranges that are probed for a direct route.
     pub neighbours: Neighbours,
     /// The ranges for which a path is chosen.
-    pub targets: OrdMap<IpNet, Target>,
+    pub targets: BTreeMap<IpNet, Target>,
     /// Ranges of pods.
-    pub ways: OrdMap<IpNet, PeerRoute>,
+    pub ways: BTreeMap<IpNet, PeerRoute>,
     /// Nodes and ranges that cannot be reached, with the reason.
-    pub unreachable: OrdSet<(String, IpNet, &'static str)>,
+    pub unreachable: BTreeSet<(String, IpNet, &'static str)>,
 }
 
 /// The address of a node on the overlay: the first of its range, which no pod gets.
@@ -229,7 +229,7 @@ pub fn overlay_address(range: IpNet) -> IpAddr {
 }
 
 /// Works out what the kernel is to hold, given all nodes by name (this one too, once it is registered).
-pub fn desired(own: &Own, nodes: &OrdMap<String, Node>) -> Desired {
+pub fn desired(own: &Own, nodes: &BTreeMap<String, Node>) -> Desired {
     let mut out = Desired::default();
     let ranges = nodes.get(&own.node_name).map(|node| node.pod_cidrs.as_slice()).unwrap_or_default();
     let is_metered = nodes.get(&own.node_name).is_some_and(|node| node.is_metered);
@@ -298,7 +298,7 @@ fn is_sealed(own: &Own, out: &Desired, has_ranges: bool) -> bool {
 }
 
 /// In a VXLAN cluster the link takes the largest packets of running pods, and the kernel fragments the datagrams that they make.
-pub fn wireguard_link(own: &Own, nodes: &OrdMap<String, Node>) -> WireguardLink {
+pub fn wireguard_link(own: &Own, nodes: &BTreeMap<String, Node>) -> WireguardLink {
     let has_other_paths = own.backend == OverlayBackend::Vxlan;
     let mtus = own.addresses.iter().map(|(ip, mtu)| mtu.saturating_sub(own.backend.overhead(ip.is_ipv6())));
     let mtu = if has_other_paths { mtus.max() } else { mtus.min() };
@@ -307,7 +307,7 @@ pub fn wireguard_link(own: &Own, nodes: &OrdMap<String, Node>) -> WireguardLink 
     WireguardLink { mtu: mtu.unwrap_or_default().max(WIREGUARD_MTU_MIN), addresses, has_other_paths }
 }
 
-fn own_links(own: &Own, ranges: &[IpNet], nodes: &OrdMap<String, Node>) -> OrdMap<Underlay, Link> {
+fn own_links(own: &Own, ranges: &[IpNet], nodes: &BTreeMap<String, Node>) -> BTreeMap<Underlay, Link> {
     let link = |underlay: Underlay| {
         let ipv6 = underlay.is_ipv6();
         let (local, mtu) = own.address(underlay)?;
@@ -325,7 +325,7 @@ fn own_links(own: &Own, ranges: &[IpNet], nodes: &OrdMap<String, Node>) -> OrdMa
         };
         // Both links may carry both families; the same address on two links is no harm, as neither has its subnet.
         let addresses = ranges.iter().map(|range| overlay_address(*range)).collect();
-        let link = Link { vxlan, addresses, neighbours: OrdMap::new(), forwarding: OrdMap::new() };
+        let link = Link { vxlan, addresses, neighbours: BTreeMap::new(), forwarding: BTreeMap::new() };
         Some((underlay, link))
     };
     Underlay::ALL.into_iter().filter_map(link).gather()
@@ -362,7 +362,7 @@ fn encrypted_route(out: &Desired, own: &Own, peer: &Node, range: IpNet, protecti
     }
 }
 
-fn relay_route(links: &OrdMap<Underlay, Link>, range: IpNet) -> Option<PeerRoute> {
+fn relay_route(links: &BTreeMap<Underlay, Link>, range: IpNet) -> Option<PeerRoute> {
     let link = Underlay::of(range).into_iter().find_map(|underlay| links.get(&underlay))?;
     Some(PeerRoute::Relay { mtu: link.vxlan.mtu })
 }
@@ -382,7 +382,7 @@ fn withhold_unproven(out: &mut Desired, own: &Own) {
 }
 
 /// Replaces the routes of a VXLAN cluster. Forwarding entries stay, for the probes of the direct path.
-fn through_relay(out: &mut Desired, relayed: &OrdSet<IpNet>) {
+fn through_relay(out: &mut Desired, relayed: &BTreeSet<IpNet>) {
     for target in out.targets.values().filter(|target| relayed.contains(&target.range) && target.may_relay) {
         let Some(route) = relay_route(&out.links, target.range) else { continue };
         out.ways.insert(target.range, route);
@@ -412,11 +412,11 @@ impl Desired {
     pub fn routes(
         &self,
         own: &Own,
-        indexes: &OrdMap<Underlay, u32>,
+        indexes: &BTreeMap<Underlay, u32>,
         wireguard: Option<u32>,
         relay: Option<u32>,
     ) -> Vec<Route> {
-        let source_for = |range: &IpNet, addresses: &OrdSet<IpAddr>| {
+        let source_for = |range: &IpNet, addresses: &BTreeSet<IpAddr>| {
             addresses.iter().copied().find(|ip| ip.is_ipv6() == range.addr().is_ipv6())
         };
         let route = |(range, way): (&IpNet, &PeerRoute)| match way {
@@ -449,7 +449,7 @@ impl Desired {
 
 impl Desired {
     /// The nodes that are reached through links, as the probe asks them.
-    pub fn peers(&self, nodes: &OrdMap<String, Node>) -> OrdSet<Peer> {
+    pub fn peers(&self, nodes: &BTreeMap<String, Node>) -> BTreeSet<Peer> {
         let peer = |node: &Node, range: &IpNet| {
             let Some(PeerRoute::Link(underlay, overlay)) = self.ways.get(range) else { return None };
             let machine = node.internal_ip(underlay.is_ipv6()).filter(|_| !node.is_pending)?;
@@ -493,16 +493,16 @@ pub(super) mod tests {
             prefers_external: false,
             cluster_cidrs: vec![net("10.42.0.0/16")],
             segments: Vec::new(),
-            direct: OrdSet::new(),
+            direct: BTreeSet::new(),
             policy: Policy { scope: Scope::None, relay: Consent::Refused },
-            relayed: OrdSet::new(),
-            in_clear: OrdSet::new(),
+            relayed: BTreeSet::new(),
+            in_clear: BTreeSet::new(),
             has_wireguard: false,
             has_encrypted: false,
         }
     }
 
-    pub fn nodes(all: &[(&str, &[&str], &[&str])]) -> OrdMap<String, Node> {
+    pub fn nodes(all: &[(&str, &[&str], &[&str])]) -> BTreeMap<String, Node> {
         let node = |(name, ips, cidrs): &(&str, &[&str], &[&str])| Node {
             name: (*name).to_owned(),
             internal_ips: ips.iter().map(|ip| ip.parse().unwrap()).collect(),
@@ -565,7 +565,7 @@ pub(super) mod tests {
         assert!(direct.links.is_empty());
         assert_eq!(direct.ways[&net("10.42.1.0/24")], PeerRoute::Machine(ip("192.0.2.2")));
         assert_eq!(direct.unreachable.len(), 1, "IPv6 cannot go by an IPv4 machine");
-        let routes = direct.routes(&own_gw, &OrdMap::new(), None, None);
+        let routes = direct.routes(&own_gw, &BTreeMap::new(), None, None);
         assert_eq!(routes[1].source, Some(ip("192.0.2.1")));
         let found = Route { device: 7, ..routes[1] };
         assert!(is_same(&found, &routes[1]), "the kernel has found the device");
@@ -579,9 +579,9 @@ pub(super) mod tests {
         let own = own(OverlayBackend::WireguardNative, &["192.0.2.1"]);
         let desired = desired(&own, &nodes);
         let nowhere = ["10.42.0.0/16", "10.42.0.0/24"].map(|range| Route::nowhere(net(range)));
-        assert_eq!(desired.routes(&own, &OrdMap::new(), None, None), nowhere);
+        assert_eq!(desired.routes(&own, &BTreeMap::new(), None, None), nowhere);
         let encrypted = Route { source: Some(ip("10.42.0.1")), ..Route::by(7, net("10.42.1.0/24")) };
-        assert_eq!(desired.routes(&own, &OrdMap::new(), Some(7), None)[2..], [encrypted]);
+        assert_eq!(desired.routes(&own, &BTreeMap::new(), Some(7), None)[2..], [encrypted]);
         assert_eq!((desired.wireguard.unwrap().mtu, desired.links.len()), (1420, 0));
     }
 
@@ -642,7 +642,7 @@ pub(super) mod tests {
         let (mixed, moved, mac) = (plan(true), plan(false), |number: u8| [2, 0, 0, 0, 0, number]);
         let link = &mixed.links[&Underlay::V4];
         assert_eq!((link.vxlan.vni, link.vxlan.mac, mixed.neighbours.len()), (1, mac(1), 1));
-        assert_eq!(link.forwarding, OrdMap::from([(mac(2), ip("192.0.2.2")), (mac(3), ip("198.51.100.3"))]));
+        assert_eq!(link.forwarding, BTreeMap::from([(mac(2), ip("192.0.2.2")), (mac(3), ip("198.51.100.3"))]));
         let link = &moved.links[&Underlay::V4];
         assert_eq!((link.vxlan.vni, link.vxlan.mac, moved.neighbours.len()), (VNI, names::overlay_mac("a", false), 2));
         assert_eq!(link.forwarding[&names::overlay_mac("c", false)], ip("192.0.2.3"));

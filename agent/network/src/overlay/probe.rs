@@ -7,12 +7,12 @@
 //! | the same to the node's address on the overlay, small and as large as the link carries | echo reply |
 //! | datagram to a closed port of that address, whose checksum a network card may be asked to make | port unreachable |
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::traffic;
 use coracle_common::findings::Code;
 use coracle_tasks::Task;
@@ -115,7 +115,7 @@ impl Answers {
 }
 
 /// Starts the thread; it ends when the mailbox is gone. It receives all peers whenever one of them changes.
-pub(super) fn start() -> io::Result<Mailbox<OrdSet<Peer>>> {
+pub(super) fn start() -> io::Result<Mailbox<BTreeSet<Peer>>> {
     let (sender, inbox) = mailbox();
     std::thread::Builder::new()
         .name("overlay-probe".into())
@@ -124,10 +124,10 @@ pub(super) fn start() -> io::Result<Mailbox<OrdSet<Peer>>> {
 }
 
 /// When a peer came and how often it was asked.
-type Pending = OrdMap<Peer, (Instant, usize)>;
+type Pending = BTreeMap<Peer, (Instant, usize)>;
 
-fn run(inbox: &Inbox<OrdSet<Peer>>) {
-    let (mut known, mut pending) = (OrdSet::new(), Pending::new());
+fn run(inbox: &Inbox<BTreeSet<Peer>>) {
+    let (mut known, mut pending) = (BTreeSet::new(), Pending::new());
     loop {
         let next = pending.values().filter_map(|(since, asked)| Some(*since + *AFTER.get(*asked)?)).min();
         let wait = next.map(|next| next.saturating_duration_since(Instant::now()));
@@ -284,7 +284,7 @@ impl Echo {
 
     /// Sends all questions of this family and marks what is answered.
     fn round(&self, peers: &[Peer], answers: &mut [Answers]) {
-        let mut open = OrdSet::new();
+        let mut open = BTreeSet::new();
         for (index, peer) in peers.iter().enumerate() {
             let header = if peer.overlay.is_ipv6() { 40 } else { 20 };
             let large = (peer.mtu as usize).saturating_sub(header + ECHO_HEADER);

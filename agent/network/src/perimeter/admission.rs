@@ -1,9 +1,9 @@
 //! Who may send into the pod network. Everything but [`Machine::read`] is pure.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use coracle_apimachinery::address::{is_private, not_endpoint};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_common::overlay::OverlayBackend;
 use ipnet::IpNet;
 
@@ -50,8 +50,8 @@ pub struct Machine {
     /// The private networks that have routes of their own through public links.
     pub behind_routers: Vec<IpNet>,
     /// The identifiers of the overlay's VXLAN links, and the machines that they send to.
-    pub vnis: OrdSet<u32>,
-    pub tunnel_ends: OrdSet<IpAddr>,
+    pub vnis: BTreeSet<u32>,
+    pub tunnel_ends: BTreeSet<IpAddr>,
     /// The MTU of the overlay's WireGuard link, if it exists.
     pub wireguard_mtu: Option<u32>,
     /// A kernel without IPsec refuses rules that test for it.
@@ -101,9 +101,9 @@ pub struct Admission {
     /// The destinations that no public network reaches.
     pub protected: Vec<IpNet>,
     /// The identifiers of our tunnel packets. Other programs may use the same port with theirs.
-    pub vnis: OrdSet<u32>,
+    pub vnis: BTreeSet<u32>,
     /// The sources of tunnel packets.
-    pub peers: OrdSet<IpAddr>,
+    pub peers: BTreeSet<IpAddr>,
     /// The addresses of this node that members send to.
     pub own_ends: Vec<IpAddr>,
     /// The pod ranges and addresses of members that may send without a tunnel.
@@ -136,7 +136,7 @@ impl Admission {
     pub fn of_nodes(
         config: &NetworkConfig,
         machine: &Machine,
-        nodes: &OrdMap<String, Node>,
+        nodes: &BTreeMap<String, Node>,
         is_clear: &dyn Fn(&Node) -> bool,
     ) -> Self {
         let mut admission = Self::new(config, machine);

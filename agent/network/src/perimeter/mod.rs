@@ -11,10 +11,10 @@
 mod admission;
 mod rules;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Code, Finding};
 
@@ -31,7 +31,7 @@ pub(crate) struct Perimeter {
     has_service_proxy: bool,
     kernel: Kernel,
     /// The cluster IPs from ServiceCIDRs that were added to the configured ranges.
-    pub(crate) added_service_ips: OrdSet<IpAddr>,
+    pub(crate) added_service_ips: BTreeSet<IpAddr>,
 }
 
 impl Perimeter {
@@ -46,7 +46,7 @@ impl Perimeter {
         nft::report_changes(&table, informer, news)?;
         let kernel = Kernel::open(table)?;
         let mut perimeter =
-            Self { config: config.clone(), has_service_proxy, kernel, added_service_ips: OrdSet::new() };
+            Self { config: config.clone(), has_service_proxy, kernel, added_service_ips: BTreeSet::new() };
         perimeter.sync_unlisted(&config.node_ips);
         Ok(perimeter)
     }
@@ -73,7 +73,7 @@ impl Perimeter {
     pub(crate) fn sync(
         &mut self,
         node_ips: &[IpAddr],
-        nodes: &OrdMap<String, Node>,
+        nodes: &BTreeMap<String, Node>,
         is_clear: &dyn Fn(&Node) -> bool,
     ) -> bool {
         let mut has_old_link = false;

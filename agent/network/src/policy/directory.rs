@@ -2,10 +2,10 @@
 //!
 //! An address has one owner. For pods of this node that is known first-hand, before the API reports it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::selector::Labels;
 
@@ -39,7 +39,7 @@ pub enum Change {
 #[derive(Debug, Clone)]
 pub struct Membership {
     pub group: Arc<Group>,
-    pub members: Arc<OrdSet<Member>>,
+    pub members: Arc<BTreeSet<Member>>,
 }
 
 /// A pod that is attached to this node.
@@ -67,14 +67,14 @@ impl LocalPod {
 /// All pods and namespaces.
 #[derive(Debug, Default)]
 struct Pods {
-    namespaces: OrdMap<String, Labels>,
-    reported: OrdMap<Arc<Key>, Pod>,
+    namespaces: BTreeMap<String, Labels>,
+    reported: BTreeMap<Arc<Key>, Pod>,
     /// The reported pods by address.
-    claims: OrdMap<IpAddr, Vec<Arc<Key>>>,
+    claims: BTreeMap<IpAddr, Vec<Arc<Key>>>,
     /// By uid.
-    local: OrdMap<String, LocalPod>,
+    local: BTreeMap<String, LocalPod>,
     /// The uids of local pods by address.
-    local_addresses: OrdMap<IpAddr, String>,
+    local_addresses: BTreeMap<IpAddr, String>,
     /// The DNS responder, as the CoreDNS pod that policies expect in `kube-system`.
     dns: Pod,
     proxies: Sources,
@@ -139,7 +139,7 @@ impl Pods {
         found
     }
 
-    fn evaluate(&self, query: &Query) -> OrdSet<Member> {
+    fn evaluate(&self, query: &Query) -> BTreeSet<Member> {
         let labels = |name: &str| self.namespaces.get(name);
         let candidates = match query {
             Query::Pods(any) => {
@@ -184,15 +184,15 @@ impl Owner<'_> {
 #[derive(Debug, Default)]
 pub struct Directory {
     pods: Pods,
-    groups: OrdMap<String, Membership>,
+    groups: BTreeMap<String, Membership>,
     /// Addresses whose memberships have to be evaluated again.
-    dirty: OrdSet<IpAddr>,
+    dirty: BTreeSet<IpAddr>,
     /// Something changed that [`Self::refresh`] does not see in the groups.
     changed: bool,
     /// Since the rules were last planned.
     member_changes: usize,
     /// Addresses in groups that a pod has given up; the caller takes them.
-    pub released: OrdSet<IpAddr>,
+    pub released: BTreeSet<IpAddr>,
 }
 
 impl Directory {
@@ -235,7 +235,7 @@ impl Directory {
     }
 
     /// The addresses of the ingress proxies of all nodes.
-    pub fn proxies(&self) -> &OrdSet<IpAddr> {
+    pub fn proxies(&self) -> &BTreeSet<IpAddr> {
         &self.pods.proxies.all
     }
 
@@ -255,12 +255,12 @@ impl Directory {
     }
 
     /// The pods that the API has reported.
-    pub fn pod_keys(&self) -> OrdSet<Key> {
+    pub fn pod_keys(&self) -> BTreeSet<Key> {
         self.pods.reported.keys().map(|key| Key::clone(key)).gather()
     }
 
     /// The namespaces that the API has reported.
-    pub fn namespace_keys(&self) -> OrdSet<Key> {
+    pub fn namespace_keys(&self) -> BTreeSet<Key> {
         self.pods.namespaces.keys().map(|name| Key { namespace: String::new(), name: name.clone() }).gather()
     }
 
@@ -382,12 +382,12 @@ impl Directory {
     }
 
     /// Keeps these groups up to date from now on, and no others.
-    pub fn track(&mut self, groups: OrdMap<String, Membership>) {
+    pub fn track(&mut self, groups: BTreeMap<String, Membership>) {
         (self.groups, self.member_changes) = (groups, 0);
     }
 
     /// The groups that are kept up to date.
-    pub fn groups(&self) -> &OrdMap<String, Membership> {
+    pub fn groups(&self) -> &BTreeMap<String, Membership> {
         &self.groups
     }
 }

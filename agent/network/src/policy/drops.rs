@@ -1,9 +1,8 @@
 //! The connections that policies have dropped, as evidence for the diagnosis.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
-
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 
 use super::kernel::Kernel;
 use super::model::Direction;
@@ -27,11 +26,11 @@ pub struct Drops {
     pub egress: Vec<Attempt>,
     pub ingress: Vec<Attempt>,
     /// The pods of any node that have addresses of these attempts.
-    pub pods: OrdMap<IpAddr, Key>,
+    pub pods: BTreeMap<IpAddr, Key>,
     /// The addresses of the ingress proxies.
-    pub proxies: OrdSet<IpAddr>,
+    pub proxies: BTreeSet<IpAddr>,
     /// When the policies of a namespace last changed. They may allow an earlier attempt by now.
-    pub edited: OrdMap<String, Instant>,
+    pub edited: BTreeMap<String, Instant>,
 }
 
 /// Jumps to the chain that notes a packet which is about to be dropped. That chain always returns.
@@ -44,7 +43,7 @@ fn chain(direction: Direction) -> String {
 }
 
 /// The chains of [`note`] as the rules that enforce policies have them.
-pub fn empty_chains() -> OrdMap<String, Chain> {
+pub fn empty_chains() -> BTreeMap<String, Chain> {
     Direction::ALL.map(|direction| (chain(direction), Chain { hook: None, rules: Vec::new() })).into()
 }
 
@@ -83,7 +82,7 @@ fn add_log(ruleset: &mut Ruleset, log: Log, family: Family) {
 pub fn read(kernel: &mut Kernel, objects: &Objects) -> Result<Drops, NetlinkError> {
     let egress = kernel.attempts(EGRESS)?;
     let ingress = [kernel.attempts(FROM_PODS)?, kernel.attempts(FROM_OUTSIDE)?].concat();
-    let mut pods = OrdMap::new();
+    let mut pods = BTreeMap::new();
     for ip in egress.iter().chain(&ingress).flat_map(|attempt| [attempt.source, attempt.destination]) {
         if let Some(key) = objects.directory.pod_at(ip) {
             pods.entry(ip).or_insert_with(|| key.clone());

@@ -1,10 +1,10 @@
 //! The watches: NetworkPolicies always, pods and namespaces only while there is a policy.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::{Event, Target, Watcher};
-use coracle_apimachinery::collections::OrdSet;
 use serde_json::Value;
 use tokio::sync::watch;
 
@@ -23,7 +23,7 @@ pub async fn follow(client: &Client, worker: &Mailbox<Input>, progress: &watch::
     let watcher = |source: Source| Watcher::new(client.clone(), Target::all(source.collection().path));
     let mut policies = watcher(Source::Policies);
     let mut peers = None;
-    let (mut existing, mut is_listed) = (OrdSet::new(), false);
+    let (mut existing, mut is_listed) = (BTreeSet::new(), false);
     loop {
         let event = tokio::select! {
             event = policies.next() => event,
@@ -31,7 +31,7 @@ pub async fn follow(client: &Client, worker: &Mailbox<Input>, progress: &watch::
         };
         let mut reached = None;
         match &event {
-            Event::Restarted => (existing, is_listed) = (OrdSet::new(), false),
+            Event::Restarted => (existing, is_listed) = (BTreeSet::new(), false),
             Event::Applied(object) => {
                 existing.insert(key(object));
                 reached = serde_json::from_slice(&object.json).ok().as_ref().and_then(revision);

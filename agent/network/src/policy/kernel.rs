@@ -1,7 +1,7 @@
 //! The table of policies or of the perimeter in the kernel. It outlives this process; a guard table with the same content outlives a flush of the ruleset.
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 
@@ -96,7 +96,7 @@ impl Kernel {
     }
 
     /// Changes only the members of groups. After an error the next [`Self::apply`] rebuilds the table.
-    pub fn update_members(&mut self, groups: &OrdMap<String, Membership>) -> Result<(), NetlinkError> {
+    pub fn update_members(&mut self, groups: &BTreeMap<String, Membership>) -> Result<(), NetlinkError> {
         let Some(applied) = &mut self.applied else { return Ok(()) };
         let mut transaction = Transaction::inet(&self.table);
         applied.update_members(groups, &mut transaction);
@@ -164,7 +164,7 @@ impl Kernel {
     }
 
     /// Deletes the tracked connections of addresses, so that their next owners do not inherit what was allowed.
-    pub fn forget_connections(&mut self, ips: &OrdSet<IpAddr>) -> Result<(), NetlinkError> {
+    pub fn forget_connections(&mut self, ips: &BTreeSet<IpAddr>) -> Result<(), NetlinkError> {
         let protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].map(protocol_number);
         let is_stale = |flow: &Flow| {
             protocols.contains(&flow.original.protocol)

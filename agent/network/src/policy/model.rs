@@ -1,10 +1,10 @@
 //! What is kept of NetworkPolicies and pods. Whatever cannot be understood in a rule allows nothing.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use coracle_apimachinery::address::{parse_ip, parse_range};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::selector::{Labels, Selector};
 use serde::Deserialize;
 use serde_json::Value;
@@ -196,7 +196,7 @@ fn blocks(peers: &[Value]) -> Vec<(Family, Ranges)> {
 impl Ports {
     /// `namespace` is that of all destinations, when they have only one.
     fn parse(ports: &[Value], namespace: Option<&str>) -> Self {
-        let (mut numbered, mut names) = (OrdMap::<_, Vec<_>>::new(), Vec::new());
+        let (mut numbered, mut names) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
         for port in ports {
             let Some(protocol) = protocol(port) else { continue };
             let range = match &port["port"] {

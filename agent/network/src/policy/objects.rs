@@ -3,12 +3,12 @@
 //! Policies, namespaces and this node's pods are written to `DATA/agent/net/policy` before the kernel is changed, so a restart
 //! never goes back to older rules. Pods of other nodes are not written: after a restart the table itself has their addresses.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::time::Instant;
 
 use coracle_apimachinery::client::watch::{Event, RawObject};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 
 use super::directory::{Change, Directory};
 use super::model::{self, Pod, Policy};
@@ -57,7 +57,7 @@ pub fn folder(config: &NetworkConfig) -> PathBuf {
 /// Everything that is known.
 #[derive(Debug, Default)]
 pub struct Objects {
-    pub policies: OrdMap<Key, Policy>,
+    pub policies: BTreeMap<Key, Policy>,
     pub directory: Directory,
     /// The policies are complete, from disk or from a server.
     pub has_policies: bool,
@@ -68,11 +68,11 @@ pub struct Objects {
     /// The last [`Self::save`] failed.
     pub is_unsaved: bool,
     /// When the policies of a namespace last changed, while the kernel may remember earlier drops.
-    pub edited: OrdMap<String, Instant>,
+    pub edited: BTreeMap<String, Instant>,
     changed: bool,
     node_name: String,
     /// By source: what the list in progress has not shown yet.
-    unseen: [OrdSet<Key>; 3],
+    unseen: [BTreeSet<Key>; 3],
     folder: PathBuf,
     /// By source; empty when the disk cannot be used.
     stores: Vec<CollectionDir>,
@@ -159,7 +159,7 @@ impl Objects {
                 self.has_policies |= source == Source::Policies;
                 if source == Source::Pods && !std::mem::replace(&mut self.has_pods, true) {
                     // Members that were inherited from the table end here.
-                    self.directory.track(OrdMap::new());
+                    self.directory.track(BTreeMap::new());
                     self.changed = true;
                 }
             }

@@ -1,6 +1,7 @@
 //! Reports the namespaces whose policies exceed their limit or their budget.
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_common::findings::{Code, Finding, Findings};
 use coracle_host::events::{EventType, Recorder};
 use k8s_openapi::api::core::v1::ObjectReference;
@@ -15,13 +16,13 @@ pub struct Overruns {
     /// Arrives after the policies from disk were applied.
     pub recorder: Option<Recorder>,
     /// As of the last plan.
-    pub namespaces: OrdSet<String>,
-    recorded: OrdSet<String>,
+    pub namespaces: BTreeSet<String>,
+    recorded: BTreeSet<String>,
 }
 
 impl Overruns {
     /// One finding, and for each new namespace an event on the policy with the most rules.
-    pub fn report(&mut self, policies: &OrdMap<Key, Policy>, findings: &Findings) {
+    pub fn report(&mut self, policies: &BTreeMap<Key, Policy>, findings: &Findings) {
         let finding = self.namespaces.first().map(|namespace| Finding::new(message(namespace), REMEDY));
         findings.set(Code::NetworkPolicyBudget, finding);
         let Some(recorder) = &self.recorder else { return };

@@ -2,9 +2,9 @@
 //!
 //! Only policies that select a pod of this node get a chain. Pods that the same policies select share a chain of jumps to them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::quarantine::{self, Verdict, Work};
 use coracle_tasks::budget::{self, Budget};
@@ -41,11 +41,11 @@ type Match = (Option<Family>, Vec<Expr>);
 /// The table, and the namespaces that exceed their budget.
 pub fn plan(
     config: &NetworkConfig,
-    policies: &OrdMap<Key, Policy>,
+    policies: &BTreeMap<Key, Policy>,
     directory: &Directory,
     inherited: Inherited<'_>,
-) -> (Ruleset, OrdSet<String>) {
-    let mut closed = OrdSet::new();
+) -> (Ruleset, BTreeSet<String>) {
+    let mut closed = BTreeSet::new();
     for namespace in quarantine::set_aside(COMPONENT) {
         if !directory.local().any(|pod| pod.key.namespace == namespace) {
             Work { component: COMPONENT, key: &namespace }.check(String::new);
@@ -64,12 +64,12 @@ struct Abandoned(String);
 
 /// The policies of `closed` namespaces isolate their pods and allow nothing.
 fn plan_without(
-    closed: &OrdSet<String>,
+    closed: &BTreeSet<String>,
     config: &NetworkConfig,
-    policies: &OrdMap<Key, Policy>,
+    policies: &BTreeMap<Key, Policy>,
     directory: &Directory,
     inherited: Inherited<'_>,
-) -> Result<(Ruleset, OrdSet<String>), Abandoned> {
+) -> Result<(Ruleset, BTreeSet<String>), Abandoned> {
     let ruleset = base::ruleset(config);
     let mut planner = Planner { config, directory, inherited, ruleset, cost: 0 };
     // The proxy's source address is not ours to choose on another network.
@@ -78,7 +78,7 @@ fn plan_without(
     }
     let mut pods: Vec<&LocalPod> = directory.local().collect();
     pods.order_by_key(|pod| &pod.key);
-    let mut over_budget = OrdSet::new();
+    let mut over_budget = BTreeSet::new();
     for pods in pods.chunk_by(|a, b| a.key.namespace == b.key.namespace) {
         let first = Key { namespace: pods[0].key.namespace.clone(), name: String::new() };
         let own = policies.range(&first..).take_while(|(key, _)| key.namespace == first.namespace);

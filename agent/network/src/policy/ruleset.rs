@@ -1,8 +1,7 @@
 //! The content of the policy table, and the transaction that leads from one content to another. Pure.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 
 use super::directory::{Member, Membership};
 use super::model::{Group, Query};
@@ -28,7 +27,7 @@ pub struct Chain {
 pub struct Set {
     pub family: Family,
     pub spec: SetSpec,
-    pub elements: OrdMap<Vec<u8>, ElementData>,
+    pub elements: BTreeMap<Vec<u8>, ElementData>,
 }
 
 /// Everything in the table, by name.
@@ -36,14 +35,14 @@ pub struct Set {
 pub struct Ruleset {
     /// The families of pods: each group has a set for each.
     pub families: Vec<Family>,
-    pub chains: OrdMap<String, Chain>,
-    pub sets: OrdMap<String, Set>,
-    pub groups: OrdMap<String, Membership>,
+    pub chains: BTreeMap<String, Chain>,
+    pub sets: BTreeMap<String, Set>,
+    pub groups: BTreeMap<String, Membership>,
 }
 
 impl Ruleset {
     /// Takes over the current members of its groups, and writes the difference.
-    pub fn update_members(&mut self, groups: &OrdMap<String, Membership>, out: &mut Transaction) {
+    pub fn update_members(&mut self, groups: &BTreeMap<String, Membership>, out: &mut Transaction) {
         for (name, old) in &mut self.groups {
             let Some(new) = groups.get(name) else { continue };
             self.families.iter().for_each(|family| write_group(new, Some(&*old), *family, out));
@@ -103,7 +102,7 @@ fn write_group(new: &Membership, old: Option<&Membership>, family: Family, out: 
         };
         out.add_set(family, &name, &SetSpec { key, data: SetData::None });
     }
-    let keys = |of: &OrdSet<Member>, without| -> Vec<Vec<u8>> {
+    let keys = |of: &BTreeSet<Member>, without| -> Vec<Vec<u8>> {
         let members = of.difference(without).filter(|(ip, ..)| Family::of(*ip) == family);
         members.map(|member| encode(&new.group, *member)).collect()
     };

@@ -1,8 +1,9 @@
 //! What needs no kernel. Tests with packets are in `crate::tests::policy`.
 
+use std::collections::BTreeSet;
+
 use coracle_apimachinery::client::testing::scripted;
 use coracle_apimachinery::client::watch::{Event, RawObject};
-use coracle_apimachinery::collections::OrdSet;
 use serde_json::{Value, json};
 
 use super::objects::Objects;
@@ -39,7 +40,7 @@ impl Node {
         object
     }
 
-    fn plan(&mut self) -> (Ruleset, OrdSet<String>) {
+    fn plan(&mut self) -> (Ruleset, BTreeSet<String>) {
         self.objects.refresh();
         let planned = plan::plan(&self.config, &self.objects.policies, &self.objects.directory, &mut |_| Vec::new());
         self.objects.directory.track(planned.0.groups.clone());

@@ -1,12 +1,12 @@
 //! The thread that keeps the policy table equal to the plan.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::client::watch::Event;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::quarantine;
 use coracle_common::findings::{Code, Finding};
@@ -72,7 +72,7 @@ pub fn start(config: &NetworkConfig, attached: &[Attachment], relist: Relist) ->
         objects: Objects::load(config, attached),
         kernel: Kernel::open(crate::names::policy_table(&config.instance_id))?,
         is_current: false,
-        assigned: OrdSet::new(),
+        assigned: BTreeSet::new(),
         swept: Instant::now(),
         barriers: Vec::new(),
         failures: None,
@@ -84,7 +84,7 @@ pub fn start(config: &NetworkConfig, attached: &[Attachment], relist: Relist) ->
     std::thread::Builder::new().name("network-policy".into()).spawn(move || {
         Task::NetworkPolicy.run_blocking("", &mut |is_restart| {
             if is_restart {
-                worker.objects.directory.track(OrdMap::new());
+                worker.objects.directory.track(BTreeMap::new());
                 worker.take(Input::Disturbed);
                 relist.request();
             }
@@ -102,7 +102,7 @@ struct Worker {
     /// The kernel holds the last plan.
     is_current: bool,
     /// Addresses of pods that wait for their link.
-    assigned: OrdSet<IpAddr>,
+    assigned: BTreeSet<IpAddr>,
     /// When connections were last deleted.
     swept: Instant,
     barriers: Vec<Sender<Result<(), String>>>,
@@ -214,7 +214,7 @@ impl Worker {
         let change = self.objects.refresh();
         let was_current = std::mem::take(&mut self.is_current);
         if self.objects.policies.is_empty() {
-            self.objects.directory.track(OrdMap::new());
+            self.objects.directory.track(BTreeMap::new());
             self.objects.directory.released.clear();
             self.assigned.clear();
             self.overruns.namespaces.clear();

@@ -1,8 +1,8 @@
 //! What one Service wants in the kernel. Pure: models in, elements and chains out.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use sha2::{Digest, Sha256};
 
@@ -22,13 +22,13 @@ pub type ElementKey = (Family, Map, Vec<u8>);
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Contribution {
     /// Elements of the fixed maps.
-    pub elements: OrdMap<ElementKey, ElementData>,
+    pub elements: BTreeMap<ElementKey, ElementData>,
     /// Shared chains that the elements go to.
-    pub balancers: OrdSet<(Family, Balancer, u32)>,
+    pub balancers: BTreeSet<(Family, Balancer, u32)>,
     /// Chains of its own (session affinity).
-    pub chains: OrdMap<(Family, String), Vec<Vec<Expr>>>,
+    pub chains: BTreeMap<(Family, String), Vec<Vec<Expr>>>,
     /// Dynamic sets of its own, with their seconds.
-    pub sets: OrdMap<(Family, String), u32>,
+    pub sets: BTreeMap<(Family, String), u32>,
 }
 
 /// A transport address that can be claimed by one Service only.
@@ -116,7 +116,7 @@ pub fn frontends(service: &Service, port: &ServicePort, families: &[Family]) -> 
     }
     if let Some(node_port) = port.node_port {
         // Node ports answer in the families that the Service has.
-        let own: OrdSet<Family> = service.cluster_ips.iter().map(|ip| Family::of(*ip)).gather();
+        let own: BTreeSet<Family> = service.cluster_ips.iter().map(|ip| Family::of(*ip)).gather();
         own.into_iter().for_each(|family| add(FrontendAddress::Node(family), node_port));
     }
     found
@@ -139,7 +139,7 @@ fn usable(endpoints: &[(&Endpoint, u16)], reach: EndpointScope<'_>) -> Vec<(IpAd
         EndpointScope::Cluster(node) => hints(endpoints, node),
     };
     let pick = |wanted: &dyn Fn(&Endpoint) -> bool| {
-        let found: OrdSet<(IpAddr, u16)> = endpoints
+        let found: BTreeSet<(IpAddr, u16)> = endpoints
             .iter()
             .filter(|(endpoint, _)| wanted(endpoint) && (endpoint.local || matches!(reach, EndpointScope::Cluster(_))))
             .map(|(endpoint, port)| match reach {
@@ -198,7 +198,7 @@ type PortSlices<'a> = Vec<(&'a Slice, u16)>;
 /// The slices of a Service by its ports.
 #[derive(Debug)]
 pub struct Endpoints<'a> {
-    by_port: OrdMap<(&'a str, Protocol, Family), PortSlices<'a>>,
+    by_port: BTreeMap<(&'a str, Protocol, Family), PortSlices<'a>>,
     /// Those that have a port of the Service.
     slices: Vec<&'a Slice>,
     /// For each port.
@@ -208,10 +208,11 @@ pub struct Endpoints<'a> {
 impl<'a> Endpoints<'a> {
     /// Takes time linear in the size of the objects.
     pub fn new(service: &'a Service, slices: impl Iterator<Item = &'a Slice>) -> Self {
-        let ports: OrdSet<(&str, Protocol)> = service.ports.iter().map(|port| (&*port.name, port.protocol)).gather();
-        let mut found = Self { by_port: OrdMap::new(), slices: Vec::new(), scanned: SCANNED_MAX / ports.len().max(1) };
+        let ports: BTreeSet<(&str, Protocol)> = service.ports.iter().map(|port| (&*port.name, port.protocol)).gather();
+        let mut found =
+            Self { by_port: BTreeMap::new(), slices: Vec::new(), scanned: SCANNED_MAX / ports.len().max(1) };
         for slice in slices {
-            let families: OrdSet<Family> = slice.endpoints.iter().map(|endpoint| Family::of(endpoint.ip)).gather();
+            let families: BTreeSet<Family> = slice.endpoints.iter().map(|endpoint| Family::of(endpoint.ip)).gather();
             let mut own = slice.ports.iter().filter(|port| ports.contains(&(&*port.name, port.protocol))).peekable();
             found.slices.extend(own.peek().map(|_| slice));
             for (port, family) in own.flat_map(|port| families.iter().map(move |family| (port, *family))) {
@@ -273,11 +274,11 @@ pub struct NodeFacts {
     /// The node's zone, for hints.
     pub zone: Option<String>,
     /// The nodes that it cannot reach. Their endpoints are used only without others.
-    pub lost_nodes: OrdSet<String>,
+    pub lost_nodes: BTreeSet<String>,
     /// The nodes that it reaches at other addresses than their own.
     pub detours: Detours,
     /// Where it reaches the servers that are behind port forwards.
-    pub forwards: OrdMap<SocketAddr, SocketAddr>,
+    pub forwards: BTreeMap<SocketAddr, SocketAddr>,
 }
 
 impl NodeFacts {

@@ -4,10 +4,10 @@
 //! serve are therefore diverted, and within a subnet of this machine only the metrics ports. Those of an address that several
 //! nodes have are refused, because a scraper would record the response under the name of each.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use coracle_apimachinery::address::is_private;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::metrics::{DNS_METRICS_PORT, KUBELET_PORT};
 
 use super::desired::{ElementKey, address_key, target};
@@ -28,16 +28,16 @@ pub struct DetouredServices {
     /// It is `None` without an overlay, where no address gets a detour.
     pub pod_ranges: Option<PodRanges>,
     /// All slices of each Service that has an endpoint outside those ranges. Their addresses are already replaced.
-    pub slices: OrdMap<Key, Vec<Slice>>,
+    pub slices: BTreeMap<Key, Vec<Slice>>,
 }
 
 /// The ports of endpoints at the addresses of nodes.
 #[derive(Debug, Default)]
 pub(super) struct HostEndpoints {
     /// Those of the nodes with detours.
-    remote: OrdSet<(IpAddr, Port)>,
+    remote: BTreeSet<(IpAddr, Port)>,
     /// The UDP ports of this node that are ready.
-    pub own: OrdSet<Port>,
+    pub own: BTreeSet<Port>,
 }
 
 /// Whether an endpoint is at either end of a detour, or could be after a change of the Nodes or of the paths.
@@ -56,7 +56,7 @@ fn is_on_host(endpoint: &Endpoint, detours: &Detours) -> bool {
 impl HostEndpoints {
     pub fn new<'a>(slices: impl Iterator<Item = &'a Slice>, detours: &Detours) -> Self {
         let mut found = Self::default();
-        let mut counts = OrdMap::<&str, usize>::new();
+        let mut counts = BTreeMap::<&str, usize>::new();
         for slice in slices {
             let count = counts.entry(&slice.service.namespace).or_default();
             let endpoints = slice.endpoints.iter().filter(|endpoint| is_on_host(endpoint, detours));
@@ -74,9 +74,9 @@ impl HostEndpoints {
     }
 
     /// The elements of [`Map::Detours`] and [`Map::DetouredNodes`], and the refused ports in [`Map::NoEndpoints`].
-    pub fn elements(&self, detours: &Detours, machine: &Machine) -> OrdMap<ElementKey, ElementData> {
-        let mut elements = OrdMap::new();
-        let mut overlays = OrdMap::new();
+    pub fn elements(&self, detours: &Detours, machine: &Machine) -> BTreeMap<ElementKey, ElementData> {
+        let mut elements = BTreeMap::new();
+        let mut overlays = BTreeMap::new();
         let metrics = [KUBELET_PORT, DNS_METRICS_PORT];
         for detour in detours.by_node.values().flatten() {
             let ip = detour.address;

@@ -3,10 +3,10 @@
 //! That address may belong to a router which sends nothing back inside. The ports of routes and the node ports are therefore served
 //! without it, as those of load balancers are. Clients outside the cluster never meet these rules, and keep their addresses.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use coracle_apimachinery::address::not_endpoint;
-use coracle_apimachinery::collections::OrdMap;
 
 use super::desired::{ElementKey, NodeFacts, address_key, target};
 use super::machine::Machine;
@@ -28,8 +28,8 @@ pub(super) fn routes<'a>(
     slices: impl Iterator<Item = &'a Slice>,
     machine: &Machine,
     node: &NodeFacts,
-) -> OrdMap<ElementKey, ElementData> {
-    let mut elements = OrdMap::new();
+) -> BTreeMap<ElementKey, ElementData> {
+    let mut elements = BTreeMap::new();
     for slice in slices {
         let own = slice.endpoints.iter().find(|endpoint| endpoint.local);
         for endpoint in slice.endpoints.iter().filter(|endpoint| node.families.contains(&Family::of(endpoint.ip))) {

@@ -3,10 +3,8 @@
 //! Ports, addresses and endpoints multiply, so a Service and a namespace each have a budget. A cluster address goes before a load
 //! balancer's, and that before one of `externalIPs`; among equals the first to claim a frontend keeps it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 
 use super::desired::{Endpoints, Frontend, FrontendAddress, frontends};
 use super::machine::{HOST_PORT, Machine, Verdict};
@@ -67,9 +65,9 @@ pub struct Grants {
     /// By namespace.
     spent: HashMap<String, usize>,
     /// Services that would get more if their namespace had more left.
-    starved: OrdSet<Key>,
+    starved: BTreeSet<Key>,
     /// Why a Service is not served in full.
-    pub notices: OrdMap<Key, String>,
+    pub notices: BTreeMap<Key, String>,
 }
 
 /// Cluster addresses and external ones are keys of the same maps.
@@ -130,11 +128,11 @@ impl Grants {
         service: Option<(&Service, &Endpoints<'_>)>,
         families: &[Family],
         machine: &Machine,
-    ) -> OrdSet<Arc<Key>> {
+    ) -> BTreeSet<Arc<Key>> {
         let old = self.granted.remove(key).unwrap_or_default();
         let others = self.spent(&key.namespace) - old.cost;
         self.starved.remove(key);
-        let (mut grant, mut wanted) = (Grant::default(), OrdMap::new());
+        let (mut grant, mut wanted) = (Grant::default(), BTreeMap::new());
         if let Some((service, endpoints)) = service {
             let is_served = self.allot(key, service, endpoints.most(), NAMESPACE_BUDGET - others, &mut grant);
             let is_on_hosts = !service.external_ips.is_empty() && endpoints.are_all(|ip| machine.is_node(ip));
@@ -169,7 +167,7 @@ impl Grants {
             0 => self.spent.remove(&key.namespace),
             spent => self.spent.insert(key.namespace.clone(), spent),
         };
-        let (claimant, mut affected) = (Arc::new(key.clone()), OrdSet::new());
+        let (claimant, mut affected) = (Arc::new(key.clone()), BTreeSet::new());
         let dropped = old.frontends.iter().filter(|(frontend, _)| !wanted.contains_key(frontend));
         let changes = dropped.map(|(frontend, _)| (*frontend, None));
         for (frontend, precedence) in changes.chain(wanted.iter().map(|(frontend, rank)| (*frontend, Some(*rank)))) {

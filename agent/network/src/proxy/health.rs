@@ -2,10 +2,10 @@
 //!
 //! Just enough HTTP for a probe: whatever is asked, the answer is the state, and the connection closes.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_tasks::Task;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::model::Key;
 
 /// Services with a health port: whose it is, and how many endpoints are on this node.
-pub type Health = OrdMap<u16, (Key, usize)>;
+pub type Health = BTreeMap<u16, (Key, usize)>;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ const REQUEST: usize = 4096;
 
 /// Keeps a listener for every port, until the sender is gone.
 pub async fn serve(mut health: watch::Receiver<Health>) {
-    let mut listeners: OrdMap<u16, AbortOnDropHandle<()>> = OrdMap::new();
+    let mut listeners: BTreeMap<u16, AbortOnDropHandle<()>> = BTreeMap::new();
     loop {
         let ports: Vec<u16> = health.borrow_and_update().keys().copied().collect();
         listeners.retain(|port, _| ports.contains(port));

@@ -3,11 +3,11 @@
 //! This is decided on the node and not when an object is written: it covers objects that are already stored and addresses in a status,
 //! and only the node knows what listens on it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
 use std::net::IpAddr;
 
 use coracle_apimachinery::address::not_endpoint;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ingress_ports::PortHolders;
 use coracle_apimachinery::load_balancer::MACHINE_TCP_PORTS;
 use coracle_apimachinery::metrics::DNS_METRICS_PORT;
@@ -26,9 +26,9 @@ pub type Port = (Protocol, u16);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sockets {
     /// All addresses of this machine.
-    pub addresses: OrdSet<IpAddr>,
+    pub addresses: BTreeSet<IpAddr>,
     /// The addresses that processes of the host listen on, by port.
-    pub listeners: OrdMap<Port, OrdSet<IpAddr>>,
+    pub listeners: BTreeMap<Port, BTreeSet<IpAddr>>,
 }
 
 /// What is taken, as far as external addresses and host ports can collide with it.
@@ -39,15 +39,15 @@ pub struct Machine {
     /// Of all nodes and servers.
     pub nodes: Addresses,
     /// The addresses of nodes with detours that lie in a subnet of this machine, where other devices may have them.
-    pub shadowed: OrdSet<IpAddr>,
+    pub shadowed: BTreeSet<IpAddr>,
     /// The ports of the API on the servers.
-    pub api_ports: OrdSet<u16>,
+    pub api_ports: BTreeSet<u16>,
     /// Of this machine.
     pub sockets: Sockets,
     /// Node ports with their Services.
-    pub node_ports: OrdMap<Port, Key>,
+    pub node_ports: BTreeMap<Port, Key>,
     /// Host ports of this node's pods, each with its `hostIP` and an address of the pod.
-    pub host_ports: OrdMap<Port, Vec<(Option<IpAddr>, IpAddr)>>,
+    pub host_ports: BTreeMap<Port, Vec<(Option<IpAddr>, IpAddr)>>,
     /// The ports of the ingress proxy, with the Services that precede it.
     pub ingress_ports: PortHolders,
     /// This node runs no ingress proxy, whatever routes there are.
@@ -139,7 +139,7 @@ impl Machine {
 
 impl Sockets {
     /// Reads the namespace of the calling thread; of listeners only those on `ports`.
-    pub fn read(ports: &OrdSet<Port>) -> Self {
+    pub fn read(ports: &BTreeSet<Port>) -> Self {
         let mut sockets = Self::default();
         if ports.is_empty() {
             return sockets;

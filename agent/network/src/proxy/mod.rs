@@ -38,11 +38,11 @@ pub mod tables;
 #[cfg(test)]
 mod tenant_tests;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::watch::Event;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::findings::{Code, Finding, Findings};
@@ -79,7 +79,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const SOCKETS_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The API servers that this node does not reach at the addresses of their endpoints.
-pub type ServerRoutes = OrdMap<SocketAddr, ServerRoute>;
+pub type ServerRoutes = BTreeMap<SocketAddr, ServerRoute>;
 
 /// What the agent has found out about such a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,7 +103,7 @@ pub(crate) enum Input {
     /// A pod was attached or (`None`) detached.
     Pod(String, Option<LocalPod>),
     /// The addresses of the pods that have diverted their default routes, each with a set that it belongs in.
-    Diverted(OrdSet<(IpAddr, tables::Map)>),
+    Diverted(BTreeSet<(IpAddr, tables::Map)>),
     /// The zone that this node is in.
     Zone(Option<String>),
     /// How this node reaches the API servers.
@@ -170,11 +170,11 @@ pub(crate) fn start(
         sysctls: Some(Sysctls::new(config.agent_dir.join(host::SYSCTL_FILE))),
         node_name: config.node_name.clone(),
         listed: Listed::default(),
-        servers: OrdMap::new(),
-        lost: OrdSet::new(),
+        servers: BTreeMap::new(),
+        lost: BTreeSet::new(),
         losses: Losses::new(),
         lost_ranges: Vec::new(),
-        gone: OrdSet::new(),
+        gone: BTreeSet::new(),
         stranded: Stranded::default(),
         fates: tokio::sync::watch::Sender::default(),
         detoured: tokio::sync::watch::Sender::default(),
@@ -187,10 +187,10 @@ pub(crate) fn start(
         findings: config.findings.clone(),
         recorder: None,
         overlay: None,
-        added_ips: OrdSet::new(),
+        added_ips: BTreeSet::new(),
         machine: Machine { ranges: [&config.cluster_cidrs[..], &config.service_cidrs].concat(), ..Machine::default() },
         node_ips: config.node_ips.clone(),
-        exposed: OrdSet::new(),
+        exposed: BTreeSet::new(),
         sockets_read: Instant::now(),
         relist,
     };
@@ -207,7 +207,7 @@ pub(crate) fn start(
 
 /// Families that the cluster uses.
 fn families(config: &NetworkConfig) -> Vec<Family> {
-    let used: OrdSet<Family> = config.service_cidrs.iter().map(|cidr| Family::of(cidr.addr())).gather();
+    let used: BTreeSet<Family> = config.service_cidrs.iter().map(|cidr| Family::of(cidr.addr())).gather();
     used.into_iter().collect()
 }
 
@@ -235,8 +235,8 @@ fn settings(config: &NetworkConfig) -> Vec<Settings> {
 /// What the lists in progress have not shown yet, and which lists are complete.
 #[derive(Debug, Default)]
 struct Listed {
-    services: Option<OrdSet<Key>>,
-    slices: Option<OrdSet<Key>>,
+    services: Option<BTreeSet<Key>>,
+    slices: Option<BTreeSet<Key>>,
     services_once: bool,
     slices_once: bool,
     /// When both were first complete.
@@ -251,13 +251,13 @@ struct Worker {
     node_name: String,
     listed: Listed,
     /// The slices of the API's Service, with servers that are lost.
-    servers: OrdMap<Key, Slice>,
-    lost: OrdSet<SocketAddr>,
+    servers: BTreeMap<Key, Slice>,
+    lost: BTreeSet<SocketAddr>,
     losses: Losses,
     /// Of nodes that were lost or abandoned, and addresses that were replaced, since the last sync.
     lost_ranges: Vec<(ipnet::IpNet, Fate)>,
     /// Addresses that the node had, while Services still lead there.
-    gone: OrdSet<IpAddr>,
+    gone: BTreeSet<IpAddr>,
     stranded: Stranded,
     fates: tokio::sync::watch::Sender<Fates>,
     detoured: tokio::sync::watch::Sender<Option<DetouredServices>>,
@@ -275,12 +275,12 @@ struct Worker {
     recorder: Option<Recorder>,
     overlay: Option<Informer<overlay::Input>>,
     /// What the overlay was last sent.
-    added_ips: OrdSet<IpAddr>,
+    added_ips: BTreeSet<IpAddr>,
     /// Without what is known of servers and of this node's configuration.
     machine: Machine,
     node_ips: Vec<IpAddr>,
     /// The ports whose listeners were last read, and when.
-    exposed: OrdSet<Port>,
+    exposed: BTreeSet<Port>,
     sockets_read: Instant,
     /// Has Services and EndpointSlices listed anew.
     relist: Box<dyn Fn() + Send>,
@@ -400,7 +400,7 @@ impl Worker {
     /// The perimeter protects the addresses of added ServiceCIDRs too, although nodes do not watch those objects.
     fn report_added_ips(&mut self) {
         let is_added = |ip: &IpAddr| !self.machine.ranges.iter().any(|range| range.contains(ip));
-        let ips: OrdSet<IpAddr> = self.plan.cluster_ips().filter(is_added).gather();
+        let ips: BTreeSet<IpAddr> = self.plan.cluster_ips().filter(is_added).gather();
         if let Some(overlay) = self.overlay.as_ref().filter(|_| ips != self.added_ips) {
             self.added_ips.clone_from(&ips);
             overlay.send(overlay::Input::AddedServiceIps(ips));
@@ -461,7 +461,7 @@ impl Worker {
     }
 
     fn set_server_routes(&mut self, routes: ServerRoutes) {
-        let mut forwards = OrdMap::new();
+        let mut forwards = BTreeMap::new();
         self.lost.clear();
         for (server, route) in routes {
             match route {

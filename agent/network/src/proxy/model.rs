@@ -1,10 +1,9 @@
 //! What the proxy keeps of Services and EndpointSlices, read from their JSON.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use coracle_apimachinery::address::parse_range;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ingress_ports::{HOLDERS_ANNOTATION, NAMESPACE, PortHolders};
 use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
 use coracle_apimachinery::ordering::Order;
@@ -353,7 +352,7 @@ impl Endpoint {
     }
 
     /// Whether it runs on one of the nodes.
-    pub fn is_on(&self, nodes: &OrdSet<String>) -> bool {
+    pub fn is_on(&self, nodes: &BTreeSet<String>) -> bool {
         self.node.as_deref().is_some_and(|node| nodes.contains(node))
     }
 }
@@ -366,7 +365,7 @@ impl Slice {
 
     /// Without the endpoints at these addresses, unless nobody ready would be left.
     #[must_use]
-    pub fn without(&self, lost: &OrdSet<SocketAddr>) -> Self {
+    pub fn without(&self, lost: &BTreeSet<SocketAddr>) -> Self {
         let gone =
             |endpoint: &Endpoint| self.ports.iter().any(|port| lost.contains(&SocketAddr::new(endpoint.ip, port.port)));
         let endpoints: Vec<Endpoint> = self.endpoints.iter().filter(|endpoint| !gone(endpoint)).cloned().collect();

@@ -1,9 +1,8 @@
 //! The proxy's state: what exists in the API, and what has to change in the kernel for it. Pure.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::quarantine::{self, Work};
 use coracle_tasks::budget::Budget;
@@ -37,32 +36,32 @@ pub struct LocalPod {
 #[derive(Debug, Default)]
 pub struct Plan {
     node: NodeFacts,
-    services: OrdMap<Key, Service>,
+    services: BTreeMap<Key, Service>,
     /// Slices by Service, then by own name.
-    slices: OrdMap<Key, OrdMap<String, Slice>>,
+    slices: BTreeMap<Key, BTreeMap<String, Slice>>,
     /// Which Service a slice was filed under.
     slice_owner: HashMap<Key, Key>,
-    pods: OrdMap<String, LocalPod>,
-    diverted: OrdSet<(IpAddr, Map)>,
+    pods: BTreeMap<String, LocalPod>,
+    diverted: BTreeSet<(IpAddr, Map)>,
     machine: Machine,
     grants: Grants,
     /// Services in the [`quarantine`], which have nothing in the kernel.
-    set_aside: OrdSet<Key>,
+    set_aside: BTreeSet<Key>,
     /// New reasons why a Service is not served in full, with its uid; the caller takes them.
     pub warnings: Vec<(Key, String, String)>,
     /// What each changed Service had in the kernel before the change.
-    before: OrdMap<Key, Contribution>,
+    before: BTreeMap<Key, Contribution>,
     /// Frontends for UDP that each changed Service had before the change.
-    datagrams: OrdSet<Frontend>,
-    pods_before: Option<OrdMap<ElementKey, ElementData>>,
+    datagrams: BTreeSet<Frontend>,
+    pods_before: Option<BTreeMap<ElementKey, ElementData>>,
     /// Where the UDP `hostPort`s led before pods changed.
-    host_datagrams: OrdMap<Frontend, (IpAddr, u16)>,
+    host_datagrams: BTreeMap<Frontend, (IpAddr, u16)>,
     /// The Services with an endpoint that is, or may come to be, at either end of a detour.
-    on_hosts: OrdSet<Key>,
+    on_hosts: BTreeSet<Key>,
     /// What the kernel holds for detours.
-    detour_elements: OrdMap<ElementKey, ElementData>,
+    detour_elements: BTreeMap<ElementKey, ElementData>,
     /// Shared chains that exist; they stay.
-    balancers: OrdSet<(Family, Balancer, u32)>,
+    balancers: BTreeSet<(Family, Balancer, u32)>,
 }
 
 /// What to do in one transaction.
@@ -71,7 +70,7 @@ pub struct Diff {
     old: Contribution,
     pub(super) new: Contribution,
     /// UDP frontends whose flows must go to these endpoints only.
-    pub datagrams: OrdMap<Frontend, OrdSet<(IpAddr, u16)>>,
+    pub datagrams: BTreeMap<Frontend, BTreeSet<(IpAddr, u16)>>,
 }
 
 impl Plan {
@@ -99,8 +98,8 @@ impl Plan {
     }
 
     /// The nodes that this one cannot reach.
-    pub fn set_lost_nodes(&mut self, nodes: OrdSet<String>) {
-        let changed: OrdSet<String> = self.node.lost_nodes.symmetric_difference(&nodes).cloned().gather();
+    pub fn set_lost_nodes(&mut self, nodes: BTreeSet<String>) {
+        let changed: BTreeSet<String> = self.node.lost_nodes.symmetric_difference(&nodes).cloned().gather();
         for key in self.services_with(&|endpoint| endpoint.is_on(&changed)) {
             self.touch(&key);
         }
@@ -122,7 +121,7 @@ impl Plan {
     }
 
     /// Where this node reaches the servers that are behind port forwards.
-    pub fn set_forwards(&mut self, forwards: OrdMap<SocketAddr, SocketAddr>) {
+    pub fn set_forwards(&mut self, forwards: BTreeMap<SocketAddr, SocketAddr>) {
         if forwards != self.node.forwards {
             self.services_with(&|endpoint| endpoint.node.is_none()).iter().for_each(|key| self.touch(key));
             self.node.forwards = forwards;
@@ -138,7 +137,7 @@ impl Plan {
     pub fn detoured_services(&self) -> DetouredServices {
         let detours = &self.node.detours;
         let pod_ranges = detours.overlay.as_ref().map(|overlay| overlay.pod_ranges.clone());
-        let mut services = DetouredServices { pod_ranges, slices: OrdMap::new() };
+        let mut services = DetouredServices { pod_ranges, slices: BTreeMap::new() };
         for key in self.on_hosts.iter().filter(|key| **key != crate::ingress::own_service()) {
             let mut slices: Vec<Slice> = self.slices_of(key).cloned().collect();
             for slice in &mut slices {
@@ -158,13 +157,13 @@ impl Plan {
         self.slices_of(key).flat_map(|slice| &slice.endpoints).any(test)
     }
 
-    fn services_with(&self, test: &dyn Fn(&Endpoint) -> bool) -> OrdSet<Key> {
+    fn services_with(&self, test: &dyn Fn(&Endpoint) -> bool) -> BTreeSet<Key> {
         self.slices.keys().filter(|key| self.has_endpoint(key, test)).cloned().gather()
     }
 
     /// Those of all slices.
     pub(super) fn endpoints(&self) -> impl Iterator<Item = &Endpoint> + Clone {
-        self.slices.values().flat_map(OrdMap::values).flat_map(|slice| &slice.endpoints)
+        self.slices.values().flat_map(BTreeMap::values).flat_map(|slice| &slice.endpoints)
     }
 
     /// A Service exists with this content, or (`None`) not.
@@ -224,7 +223,7 @@ impl Plan {
     }
 
     /// The addresses of the pods that belong in [`Map::Tunnelled`] and in [`Map::Confined`].
-    pub fn set_diverted(&mut self, addresses: OrdSet<(IpAddr, Map)>) {
+    pub fn set_diverted(&mut self, addresses: BTreeSet<(IpAddr, Map)>) {
         self.touch_pods();
         self.diverted = addresses;
     }
@@ -241,7 +240,7 @@ impl Plan {
 
     /// The ports on which external addresses and host ports can collide with something else, and those whose listeners decide
     /// where a detour ends.
-    pub fn exposed_ports(&self) -> OrdSet<Port> {
+    pub fn exposed_ports(&self) -> BTreeSet<Port> {
         let ports = self.services.values().filter(|one| !one.external_ips.is_empty()).flat_map(|one| &one.ports);
         ports.map(|port| (port.protocol, port.port)).chain(self.pod_ports()).chain(self.host_endpoints().own).gather()
     }
@@ -279,12 +278,12 @@ impl Plan {
     }
 
     /// Why Services are not served in full.
-    pub fn notices(&self) -> &OrdMap<Key, String> {
+    pub fn notices(&self) -> &BTreeMap<Key, String> {
         &self.grants.notices
     }
 
     /// Host ports of pods on which a process of the host listens.
-    pub fn withheld_host_ports(&self) -> OrdSet<Port> {
+    pub fn withheld_host_ports(&self) -> BTreeSet<Port> {
         let ports = self.pods.values().flat_map(|pod| &pod.ports);
         ports.filter(|port| self.is_withheld(port)).map(|port| (port.protocol, port.host_port)).gather()
     }
@@ -297,7 +296,7 @@ impl Plan {
     pub fn health(&self) -> Health {
         let asked = self.services.iter().filter_map(|(key, service)| Some((key, service, service.health_port?)));
         let health = asked.map(|(key, service, port)| {
-            let ips: OrdSet<IpAddr> = Endpoints::new(service, self.slices_of(key))
+            let ips: BTreeSet<IpAddr> = Endpoints::new(service, self.slices_of(key))
                 .all()
                 // Terminating endpoints still get traffic, but the load balancer is to stop sending it.
                 .filter(|endpoint| endpoint.local && endpoint.ready)
@@ -366,7 +365,7 @@ impl Plan {
     }
 
     fn slices_of(&self, key: &Key) -> impl Iterator<Item = &Slice> + Clone {
-        self.slices.get(key).into_iter().flat_map(OrdMap::values)
+        self.slices.get(key).into_iter().flat_map(BTreeMap::values)
     }
 
     /// Whether anything changed.
@@ -424,7 +423,7 @@ impl Plan {
     fn settle_claims(&mut self) {
         let mut changed: Vec<Key> = self.before.keys().cloned().collect();
         changed.order_by_key(|key| self.services.get(key).map(|service| &service.created));
-        let spent: OrdMap<&str, usize> =
+        let spent: BTreeMap<&str, usize> =
             changed.iter().map(|key| (&*key.namespace, self.grants.spent(&key.namespace))).gather();
         changed.iter().for_each(|key| self.claim(key));
         for (namespace, before) in spent {
@@ -442,7 +441,7 @@ impl Plan {
     fn claim(&mut self, key: &Key) {
         self.touch(key);
         let service = self.services.get(key);
-        let slices = self.slices.get(key).into_iter().flat_map(OrdMap::values);
+        let slices = self.slices.get(key).into_iter().flat_map(BTreeMap::values);
         let endpoints = service.map(|service| Endpoints::new(service, slices));
         let affected = self.grants.claim(key, service.zip(endpoints.as_ref()), &self.node.families, &self.machine);
         affected.iter().for_each(|other| self.touch(other));
@@ -453,7 +452,7 @@ impl Plan {
         let endpoints = Endpoints::new(service, self.slices_of(key));
         for port in service.ports.iter().filter(|port| port.protocol == Protocol::Udp) {
             for family in &self.node.families {
-                let targets: OrdSet<_> =
+                let targets: BTreeSet<_> =
                     endpoints.targets(port, *family, &self.node, grant.endpoints).into_iter().flatten().gather();
                 for frontend in frontends(service, port, &[*family]) {
                     let dns =
@@ -476,8 +475,8 @@ impl Plan {
     }
 
     /// Where each `hostPort` leads.
-    fn host_ports(&self) -> OrdMap<Frontend, (IpAddr, u16)> {
-        let mut targets = OrdMap::new();
+    fn host_ports(&self) -> BTreeMap<Frontend, (IpAddr, u16)> {
+        let mut targets = BTreeMap::new();
         for pod in self.pods.values() {
             for ip in pod.ips.iter().filter(|ip| self.node.families.contains(&Family::of(**ip))) {
                 for port in pod.ports.iter().filter(|port| !self.is_withheld(port)) {
@@ -495,12 +494,12 @@ impl Plan {
         targets
     }
 
-    fn udp_host_ports(&self) -> OrdMap<Frontend, (IpAddr, u16)> {
+    fn udp_host_ports(&self) -> BTreeMap<Frontend, (IpAddr, u16)> {
         self.host_ports().into_iter().filter(|(frontend, _)| frontend.protocol == Protocol::Udp).gather()
     }
 
-    fn pod_elements(&self) -> OrdMap<ElementKey, ElementData> {
-        let mut elements = OrdMap::new();
+    fn pod_elements(&self) -> BTreeMap<ElementKey, ElementData> {
+        let mut elements = BTreeMap::new();
         for (Frontend { at, protocol, port }, (ip, to)) in self.host_ports() {
             let (map, key) = match at {
                 FrontendAddress::Node(_) => (Map::HostPorts, port_key(protocol, port)),
@@ -614,7 +613,7 @@ impl Diff {
     }
 }
 
-type Elements = OrdMap<ElementKey, ElementData>;
+type Elements = BTreeMap<ElementKey, ElementData>;
 
 /// Elements of one map in `these` that are not, or not alike, in `those`.
 fn missing_of<'a>(
@@ -632,8 +631,8 @@ fn missing_of<'a>(
 
 /// Entries of `these` that are not, or not alike, in `those`.
 fn missing<'a, K: Ord, V: PartialEq>(
-    these: &'a OrdMap<K, V>,
-    those: &'a OrdMap<K, V>,
+    these: &'a BTreeMap<K, V>,
+    those: &'a BTreeMap<K, V>,
 ) -> impl Iterator<Item = (&'a K, &'a V)> {
     these.iter().filter(|(key, value)| those.get(*key) != Some(*value))
 }
@@ -709,8 +708,8 @@ mod tests {
             ("c", pod(4, Protocol::Udp), Some(vec![(ip(4), 53)])),
         ] {
             plan.set_pod(uid, pod);
-            let expected = expected.map(|targets| (frontend, OrdSet::from_iter(targets)));
-            assert_eq!(plan.take().datagrams, OrdMap::from_iter(expected));
+            let expected = expected.map(|targets| (frontend, BTreeSet::from_iter(targets)));
+            assert_eq!(plan.take().datagrams, BTreeMap::from_iter(expected));
         }
     }
 

@@ -1,8 +1,8 @@
 //! The endpoints on nodes that this one cannot reach. Pure.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use super::model::Endpoint;
@@ -22,15 +22,15 @@ pub enum Fate {
 }
 
 /// By the endpoint's address.
-pub type Fates = OrdMap<IpAddr, Fate>;
+pub type Fates = BTreeMap<IpAddr, Fate>;
 
 /// Remembers the endpoints of a lost node beyond their removal, until the node returns.
 #[derive(Debug, Default)]
 pub(super) struct Stranded {
-    lost: OrdSet<String>,
+    lost: BTreeSet<String>,
     detours: Detours,
     /// The node of each.
-    nodes: OrdMap<IpAddr, Box<str>>,
+    nodes: BTreeMap<IpAddr, Box<str>>,
     /// Any change of a slice may withdraw one.
     has_avoided: bool,
     /// A node may be off for months, and most changes meanwhile do not concern it.
@@ -38,7 +38,7 @@ pub(super) struct Stranded {
 }
 
 impl Stranded {
-    pub fn set_lost(&mut self, nodes: OrdSet<String>) {
+    pub fn set_lost(&mut self, nodes: BTreeSet<String>) {
         (self.lost, self.is_outdated) = (nodes, true);
     }
 

@@ -1,8 +1,8 @@
 //! What a tenant's Service cannot take from others, and what it can cost.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::OrdSet;
 use serde_json::{Value, json};
 
 use super::desired::{NodeFacts, address_key, target};
@@ -128,7 +128,7 @@ fn a_host_port_yields_to_a_process_of_the_host() {
     plan.set_pod("a", Some(LocalPod { ips: vec![ip("10.42.0.2")], ports: vec![port(80), port(9100)] }));
     plan.set_machine(machine());
     assert_eq!(plan.everything().new.elements.keys().filter(|key| key.1 == Map::HostPorts).count(), 1);
-    assert_eq!(plan.withheld_host_ports(), OrdSet::from([(Protocol::Tcp, 9100)]));
+    assert_eq!(plan.withheld_host_ports(), BTreeSet::from([(Protocol::Tcp, 9100)]));
 }
 
 #[test]

@@ -11,12 +11,12 @@ mod health;
 mod overlay;
 mod prober;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use coracle_apimachinery::client::watch::Event;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_common::findings::Findings;
 use ipnet::IpNet;
 
@@ -31,9 +31,9 @@ use crate::overlay::plan::overlay_address;
 pub(crate) const PROBED_MAX: usize = 128;
 
 /// The nodes that do not respond, by name.
-pub(crate) type Silent = OrdMap<String, Silence>;
+pub(crate) type Silent = BTreeMap<String, Silence>;
 /// Those of them that have responded before.
-pub(crate) type Losses = OrdMap<String, Loss>;
+pub(crate) type Losses = BTreeMap<String, Loss>;
 /// Gets each change.
 pub(crate) type Report = Arc<dyn Fn(&Silent, &Losses) + Send + Sync>;
 
@@ -82,7 +82,7 @@ struct Traits {
     pace: Pace,
 }
 
-type Peers = OrdMap<String, (Addresses, Traits)>;
+type Peers = BTreeMap<String, (Addresses, Traits)>;
 
 /// Follows the Nodes, and has them probed until it is dropped.
 pub(crate) struct Reachability {
@@ -94,7 +94,7 @@ pub(crate) struct Reachability {
     others: Peers,
     detours: Detours,
     /// What the list in progress has not shown yet.
-    unseen: Option<OrdSet<String>>,
+    unseen: Option<BTreeSet<String>>,
     prober: Option<Mailbox<Peers>>,
 }
 

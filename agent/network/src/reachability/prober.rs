@@ -1,10 +1,10 @@
 //! The thread that sends the echo requests.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::findings::{Code, Finding, Findings};
 use coracle_tasks::Task;
 
@@ -31,7 +31,7 @@ struct Peer {
 
 #[derive(Default)]
 struct Prober {
-    peers: OrdMap<String, Peer>,
+    peers: BTreeMap<String, Peer>,
     /// For IPv4 and IPv6, once they are needed.
     sockets: [Option<Echo>; 2],
     /// Anyone can send confirming requests, so they have their own sockets and displace no response.

@@ -135,11 +135,11 @@ impl Cluster {
         for n in 1..=self.hosts.len() {
             self.notify(&node_object(n, &self.families.machines(n), &self.families.ranges(n)));
         }
-        assert_eq!(self.settle(), OrdSet::new());
+        assert_eq!(self.settle(), BTreeSet::new());
     }
 
     /// Waits until all that was said is in the kernels; returns what was refused.
-    pub fn settle(&self) -> OrdSet<Refusal> {
+    pub fn settle(&self) -> BTreeSet<Refusal> {
         let each = self.hosts.iter().map(|host| {
             host.settle();
             let (sender, done) = channel();
@@ -250,7 +250,7 @@ fn the_ways_follow_nodes_that_move_and_go_and_survive_those_who_clear_them() {
     ] {
         first.command(&cut);
         until(&format!("after {cut}"), reached);
-        assert_eq!(cluster.settle(), OrdSet::new());
+        assert_eq!(cluster.settle(), BTreeSet::new());
     }
     // The machine comes back with another address.
     cluster.hosts[1].node.command("ip addr add 192.0.2.99/24 dev wire");

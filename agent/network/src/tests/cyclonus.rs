@@ -4,10 +4,10 @@
 //! A probe is the first packet of a connection, sent and received on raw sockets: nothing waits for a timeout, and SCTP needs no
 //! support in the kernel. Probes have no valid checksum, so they get no reply and never become established connections.
 
+use std::collections::BTreeMap;
 use std::net::UdpSocket;
 use std::os::fd::FromRawFd;
 
-use coracle_apimachinery::collections::OrdMap;
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
@@ -96,13 +96,13 @@ fn check(step: &Value, probes: &[Probe]) -> (usize, usize) {
             sent += PORTS.map(|port| probe.send(*to, port)).len();
         }
     }
-    let expected: OrdSet<String> = serde_json::from_value(step["Allowed"].clone()).unwrap();
-    let mut arrived = OrdSet::new();
+    let expected: BTreeSet<String> = serde_json::from_value(step["Allowed"].clone()).unwrap();
+    let mut arrived = BTreeSet::new();
     until(&format!("allowed probes of case {} arrive", step["Case"]), || {
         arrived.extend(probes.iter().flat_map(|probe| std::iter::from_fn(|| probe.receive())));
         arrived.is_superset(&expected)
     });
-    assert_eq!(&arrived - &expected, OrdSet::new(), "not denied in case {}", step["Case"]);
+    assert_eq!(&arrived - &expected, BTreeSet::new(), "not denied in case {}", step["Case"]);
     (sent, arrived.len())
 }
 
@@ -117,7 +117,7 @@ fn packets_pass_exactly_where_cyclonus_expects() {
     cluster.policy("idle", "ingress: []");
     let handles = || cluster.hosts.iter().map(Host::table_handle).collect::<Vec<_>>();
     let before = handles();
-    let (mut spaces, mut probes, mut cases, mut total) = (OrdMap::new(), Vec::new(), OrdSet::new(), (0, 0));
+    let (mut spaces, mut probes, mut cases, mut total) = (BTreeMap::new(), Vec::new(), BTreeSet::new(), (0, 0));
     for step in steps.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()) {
         for (key, pod) in entries(&step["Pods"]) {
             spaces.entry(key.clone()).or_insert_with(|| {

@@ -79,7 +79,7 @@ fn thousands_of_nodes() {
         let settled = |what, rounds, work: &dyn Fn(u32)| {
             measure(what, rounds, |n| {
                 work(n);
-                assert_eq!(cluster.settle(), OrdSet::new());
+                assert_eq!(cluster.settle(), BTreeSet::new());
             })
         };
         println!("\n| {nodes} nodes and Services, {} endpoints | median |\n| --- | --- |", nodes * 30);

@@ -235,5 +235,5 @@ fn a_thousand_services_and_a_hundred_pods_are_programmed() {
     let attached = world.node.run(move || {
         block_on(futures::future::try_join_all(requests.iter().map(|request| network.attach(request)))).unwrap()
     });
-    assert_eq!(attached.iter().map(|pod| pod.ips[0]).collect::<OrdSet<_>>().len(), 100);
+    assert_eq!(attached.iter().map(|pod| pod.ips[0]).collect::<BTreeSet<_>>().len(), 100);
 }

@@ -113,7 +113,7 @@ fn object(name: &str, json: &str) -> RawObject {
 const TCP_80: &str = r#""ports":[{"port":80,"protocol":"TCP","nodePort":30080}]"#;
 const TO_8080: &str = r#"{"port":8080,"protocol":"TCP"}"#;
 
-fn set(names: &[&str]) -> OrdSet<String> {
+fn set(names: &[&str]) -> BTreeSet<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 

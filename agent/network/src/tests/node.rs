@@ -187,7 +187,7 @@ impl Host {
     }
 
     /// Names of the servers that answer so many new connections.
-    pub fn asked(space: &Space, at: &str, times: usize) -> OrdSet<String> {
+    pub fn asked(space: &Space, at: &str, times: usize) -> BTreeSet<String> {
         (0..times).filter_map(|_| space.ask(at).ok()).map(|(name, _)| name).collect()
     }
 

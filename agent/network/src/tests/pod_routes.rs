@@ -389,7 +389,7 @@ fn only_the_notifications_of_pods_ask_for_a_scan() {
         while verdict.is_none() {
             let each = |header: &Header, payload: &[u8]| {
                 if payload.windows(marker.len()).any(|bytes| bytes == marker) {
-                    verdict = Some(may_divert(header, payload, &[], &OrdSet::new()));
+                    verdict = Some(may_divert(header, payload, &[], &BTreeSet::new()));
                 }
             };
             socket.receive(each).unwrap();

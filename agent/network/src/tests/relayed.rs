@@ -336,7 +336,7 @@ fn machines_with_the_same_address_or_without_a_common_family_are_relayed() {
         far.network.set_node_ips(&[address.parse().unwrap()]);
         pair.cluster.notify(&node_object(2, &[address.to_owned()], &["10.42.2.0/24".to_owned()]));
         pair.await_paths(Path::Relayed);
-        assert_eq!(pair.cluster.settle(), OrdSet::new());
+        assert_eq!(pair.cluster.settle(), BTreeSet::new());
         pair.assert_connected();
         assert_eq!(pair.path(0).unwrap().obstacle, Some(obstacle));
     }

@@ -1,10 +1,10 @@
 //! Basic authentication (RFC 7617).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_routes::filter::BasicAuth;
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, StatusCode};
@@ -28,7 +28,7 @@ pub(crate) struct Passwords {
     key: hmac::Key,
     accepted: Arc<Accepted>,
     /// Equal requests share one place in a queue, since a page sends many at once.
-    pending: Mutex<OrdMap<Attempt, Weak<Verdict>>>,
+    pending: Mutex<BTreeMap<Attempt, Weak<Verdict>>>,
     /// A hash cannot be interrupted, so the usual ones do not wait for those that take up to a second.
     usual: Queue,
     slow: Queue,
@@ -40,7 +40,7 @@ type Verdict = OnceCell<Option<bool>>;
 
 /// MACs of hash and password, by namespace.
 #[derive(Default)]
-struct Accepted(Mutex<OrdMap<String, OrdSet<Vec<u8>>>>);
+struct Accepted(Mutex<BTreeMap<String, BTreeSet<Vec<u8>>>>);
 
 impl Default for Passwords {
     fn default() -> Self {
@@ -98,7 +98,7 @@ impl Accepted {
     /// The namespace with the most entries makes room.
     fn insert(&self, namespace: String, entry: &[u8]) {
         let mut all = self.0.lock();
-        if all.values().map(OrdSet::len).sum::<usize>() >= MAX_REMEMBERED
+        if all.values().map(BTreeSet::len).sum::<usize>() >= MAX_REMEMBERED
             && let Some(largest) = all.values_mut().max_by_key(|entries| entries.len())
         {
             largest.pop_first();

@@ -1,9 +1,9 @@
 //! Applies the changes of a table to a [`Router`].
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Weak};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_routes::filter::Filter;
 use coracle_routes::table::{self, Change};
 use coracle_routes::tls::Setting;
@@ -25,9 +25,9 @@ const ENTRIES_PER_CHANGE: usize = 32;
 #[derive(Default)]
 pub(crate) struct Linked {
     /// The first reference keeps the address in use.
-    routes: OrdMap<usize, (Weak<table::Route>, Weak<Route>)>,
+    routes: BTreeMap<usize, (Weak<table::Route>, Weak<Route>)>,
     /// An identity holds its certificate.
-    identities: OrdMap<usize, Weak<Identity>>,
+    identities: BTreeMap<usize, Weak<Identity>>,
     changes: usize,
     /// See [`crate::proxy::Shared::has_withheld_routes`].
     pub has_withheld_routes: bool,

@@ -15,12 +15,12 @@ mod rules;
 mod scope;
 mod tls;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::regexp::{Exhausted, Steps};
 use coracle_routes::Kind;
 use coracle_routes::cluster::telemetry::RouteLabel;
@@ -48,7 +48,7 @@ use crate::work::Work;
 /// Clones share their parts until one is changed.
 #[derive(Clone, Default)]
 pub(crate) struct Router {
-    ports: OrdMap<u16, Arc<(table::Transport, HostMap<Site>)>>,
+    ports: BTreeMap<u16, Arc<(table::Transport, HostMap<Site>)>>,
     owners: Arc<HostMap<Arc<Owner>>>,
     tls: Arc<tls::Settings>,
 }

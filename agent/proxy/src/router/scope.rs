@@ -1,9 +1,9 @@
 //! Keeps a host name from the routes and certificates of namespaces that its owner does not permit.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_routes::owners::{Owner, SYSTEM_NAMESPACE};
 
 use super::{Port, Site, Stream};
@@ -19,7 +19,7 @@ pub(super) struct Scope<'a, 'n> {
     /// `None` also if the compiler has isolated the name.
     owner: Option<&'a Owner>,
     /// An owner can share with thousands of namespaces, which must not be searched for each rule.
-    permitted: RefCell<OrdMap<String, bool>>,
+    permitted: RefCell<BTreeMap<String, bool>>,
 }
 
 impl<'a, 'n> Scope<'a, 'n> {

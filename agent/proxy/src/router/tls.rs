@@ -1,8 +1,8 @@
 //! The certificates and the policy of a handshake, and whether a connection satisfies the policy of a route.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_routes::Kind;
 use coracle_routes::owners::SYSTEM_NAMESPACE;
 use coracle_routes::tls::{LAST_RESORT, Policy, Slot};
@@ -12,7 +12,7 @@ use crate::metrics::Stats;
 use crate::server::{ClientIdentity, Connection, Identity, Terms};
 
 /// The settings of the table's slots.
-pub(super) type Settings = OrdMap<Slot, Setting>;
+pub(super) type Settings = BTreeMap<Slot, Setting>;
 
 #[derive(Clone)]
 pub(super) enum Setting {

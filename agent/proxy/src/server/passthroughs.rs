@@ -1,9 +1,9 @@
 //! Detects a TLS stream that returns by a way that the proxy does not know, such as a router's public address. A stream has no header
 //! to count its passes, but its ClientHello is random and arrives unchanged.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 
-use coracle_apimachinery::collections::OrdSet;
 use parking_lot::Mutex;
 
 /// Bytes that include the random value, and that every ClientHello with a server name has.
@@ -13,7 +13,7 @@ const PREFIX: usize = 60;
 #[derive(Default)]
 pub(crate) struct Passthroughs {
     hasher: RandomState,
-    open: Mutex<OrdSet<u64>>,
+    open: Mutex<BTreeSet<u64>>,
 }
 
 /// Held as long as its stream is open.

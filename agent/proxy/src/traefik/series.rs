@@ -1,11 +1,11 @@
 //! The series `traefik_*`, and the entry point that serves them.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::metrics::{MEDIA_TYPE, Text};
 use coracle_routes::cluster::telemetry::Prometheus;
 use http::header::CONTENT_TYPE;
@@ -38,7 +38,7 @@ pub(super) struct Registry {
 #[derive(Default)]
 struct Level {
     /// By their labels, as they are written.
-    all: OrdMap<String, Series>,
+    all: BTreeMap<String, Series>,
     bytes: usize,
     /// Whether a series has found no room since the last scrape.
     is_full: bool,

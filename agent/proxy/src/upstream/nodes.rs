@@ -1,9 +1,9 @@
 //! The addresses of nodes. A connection of the proxy comes from a node, so it passes firewalls that its route's author would not.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind::{AddrNotAvailable, HostUnreachable, InvalidInput, NetworkUnreachable};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_common::ingress::{NAMESPACE, SERVICE};
 use coracle_routes::table::Target;
 use coracle_routes::{HTTP_PORT, HTTPS_PORT};
@@ -12,9 +12,9 @@ use parking_lot::RwLock;
 #[derive(Default)]
 pub(crate) struct Nodes {
     /// Of the proxies' own Service, by the name of the port.
-    endpoints: RwLock<OrdMap<String, OrdSet<SocketAddr>>>,
+    endpoints: RwLock<BTreeMap<String, BTreeSet<SocketAddr>>>,
     /// The addresses of the Services that lead to proxies. They permit nothing: a node may have refused one of their ports.
-    pub frontends: RwLock<OrdSet<SocketAddr>>,
+    pub frontends: RwLock<BTreeSet<SocketAddr>>,
 }
 
 impl Nodes {

@@ -1,10 +1,10 @@
 //! The connections to backends that wait for a request: those of one thread, or those of one client's logins.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_tasks::Task;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -44,7 +44,7 @@ pub(crate) struct Pool(Mutex<State>);
 #[derive(Default)]
 struct State {
     /// The most recently returned last.
-    by_key: OrdMap<Key, Vec<Pooled>>,
+    by_key: BTreeMap<Key, Vec<Pooled>>,
     count: usize,
     has_sweeper: bool,
     /// The task that will return a connection once its upload has ended.

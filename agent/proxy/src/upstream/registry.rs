@@ -1,12 +1,12 @@
 //! What backends have in common across tables: the endpoints of each target, and TLS settings.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::address::is_private;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_http::tls::{self, OwnCertificate};
 use coracle_routes::table::{Backend, BackendTls, Protocol, Reuse, Target, Trust};
 use parking_lot::Mutex;
@@ -28,10 +28,10 @@ const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct Registry {
-    targets: OrdMap<Target, Arc<Endpoints>>,
+    targets: BTreeMap<Target, Arc<Endpoints>>,
     tls: Vec<Arc<TlsClient>>,
     last_tls_id: u64,
-    unreachable: OrdSet<IpAddr>,
+    unreachable: BTreeSet<IpAddr>,
     /// See [`crate::proxy::Shared::keeps_case`].
     pub keeps_case: bool,
 }
@@ -99,7 +99,7 @@ impl Registry {
         }
     }
 
-    pub(crate) fn set_unreachable(&mut self, addresses: OrdSet<IpAddr>) {
+    pub(crate) fn set_unreachable(&mut self, addresses: BTreeSet<IpAddr>) {
         for endpoints in self.targets.values() {
             endpoints.rotation.lock().mark(&addresses);
             endpoints.changed.notify_waiters();
@@ -208,14 +208,14 @@ impl Upstream {
 }
 
 impl Rotation {
-    fn mark(&mut self, unreachable: &OrdSet<IpAddr>) {
+    fn mark(&mut self, unreachable: &BTreeSet<IpAddr>) {
         self.all.iter_mut().for_each(|endpoint| endpoint.is_unreachable = unreachable.contains(&endpoint.address.ip()));
         self.has_unreachable = self.all.iter().any(|endpoint| endpoint.is_unreachable);
     }
 }
 
 impl Endpoints {
-    fn set(&self, addresses: Vec<SocketAddr>, unreachable: &OrdSet<IpAddr>) {
+    fn set(&self, addresses: Vec<SocketAddr>, unreachable: &BTreeSet<IpAddr>) {
         let endpoints = addresses.into_iter().map(|address| {
             let hash = digest(&SHA256, address.to_string().as_bytes());
             let token = hash.as_ref().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
@@ -299,7 +299,7 @@ impl Endpoints {
         };
         if valid_until.is_none_or(|until| until <= Instant::now()) {
             if let Some(addresses) = resolver.resolve(&external.host, external.port).await {
-                self.set(addresses, &OrdSet::new());
+                self.set(addresses, &BTreeSet::new());
             }
             *valid_until = Some(Instant::now() + if self.is_empty() { RESOLVE_RETRY_DELAY } else { RESOLVE_INTERVAL });
         }

@@ -1,5 +1,6 @@
 //! A connection that fails when the backend's machine is gone, instead of after TCP's 15 minutes.
 
+use std::collections::BTreeSet;
 use std::io::{self, IoSlice};
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
@@ -8,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
-use coracle_apimachinery::collections::OrdSet;
 use futures::task::AtomicWaker;
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
@@ -86,7 +86,7 @@ impl Connections {
         control
     }
 
-    pub(crate) fn sever(&self, addresses: &OrdSet<IpAddr>) {
+    pub(crate) fn sever(&self, addresses: &BTreeSet<IpAddr>) {
         let all = self.0.lock();
         for control in all.iter().filter(|(address, _)| addresses.contains(address)).filter_map(|(_, it)| it.upgrade())
         {

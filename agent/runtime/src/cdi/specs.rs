@@ -1,8 +1,8 @@
 //! Specification files, and the edits that qualified names such as `nvidia.com/gpu=0` stand for.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use coracle_schema::{text, yaml};
 use serde::{Deserialize, Serialize};
@@ -132,7 +132,7 @@ pub(super) fn resolve(names: &[&str], folders: &[PathBuf]) -> Result<Vec<(PathBu
             Err(_) => {}
         }
     }
-    let (mut edits, mut used_files, mut seen) = (Vec::new(), OrdSet::new(), OrdSet::new());
+    let (mut edits, mut used_files, mut seen) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
     for name in names.iter().filter(|name| seen.insert(**name)) {
         let unresolvable = |why: String| CdiError::Unresolvable { name: (*name).to_owned(), why };
         let mut found = specs.iter().rev().flat_map(|(priority, file, spec)| {
@@ -156,7 +156,7 @@ pub(super) fn resolve(names: &[&str], folders: &[PathBuf]) -> Result<Vec<(PathBu
 fn files(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let paths = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let specs = paths.filter(|path| text::has_extension(path, &["json", "yaml"]) && path.is_file());
-    specs.take(MAX_FILES).gather::<OrdSet<_>>().into_iter()
+    specs.take(MAX_FILES).gather::<BTreeSet<_>>().into_iter()
 }
 
 fn read(file: &Path) -> Result<Spec, String> {

@@ -2,10 +2,10 @@
 //!
 //! Only listed names are searched for. Otherwise whoever may create a RuntimeClass could run any program of the node as root.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_shim::program::DEFAULT_PATH;
 
 use super::OciRuntime;
@@ -31,7 +31,7 @@ const NVIDIA_TOOLKIT: &str = "/usr/local/nvidia/toolkit";
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Handlers {
     /// `--runtime-handler`: programs by handler, which take precedence over those in `PATH`.
-    pub programs: OrdMap<String, PathBuf>,
+    pub programs: BTreeMap<String, PathBuf>,
     /// `--default-runtime`: the handler of pods without a RuntimeClass; empty for the built-in runtime.
     pub default: String,
 }

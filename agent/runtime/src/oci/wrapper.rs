@@ -3,10 +3,10 @@
 //! It only edits a bundle and then executes runc, which k3s brings and NVIDIA's packages do not. So it gets an outline of the container
 //! and a `runc` that does nothing, and the built-in runtime applies its additions like those of a CDI device.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
-use coracle_apimachinery::collections::OrdMap;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -61,7 +61,7 @@ impl OciRuntime {
         capabilities: CapabilitySet,
         folder: &Path,
     ) -> io::Result<Edits> {
-        let mut variables = OrdMap::new();
+        let mut variables = BTreeMap::new();
         variables.extend(image_env.iter().filter_map(|line| line.split_once('=')));
         variables.extend(config.envs.iter().map(|variable| (variable.key.as_str(), variable.value.as_str())));
         let env: Value = variables.iter().map(|(key, value)| format!("{key}={value}")).collect();

@@ -1,11 +1,10 @@
 //! Generates the keys of all pods. An RSA key takes seconds of CPU time that no pod's limit covers, so they are paced.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::pod::containers;
 use coracle_common::pod_key::{KeyType, PodKey};
 use coracle_tasks::cpu_clock;
@@ -41,7 +40,7 @@ struct Pace {
     /// One key at a time, because its cost is known only afterwards.
     order: Lane,
     /// When the used tokens return, in ascending order.
-    returns: Mutex<OrdMap<Owner, VecDeque<Instant>>>,
+    returns: Mutex<BTreeMap<Owner, VecDeque<Instant>>>,
 }
 
 impl Default for Keys {

@@ -7,11 +7,11 @@ mod keys;
 mod renewal;
 mod request;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::clock;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::pod::containers;
 use coracle_host::events::Recorder;
 use coracle_tasks::Task;
@@ -76,7 +76,7 @@ enum State {
 #[derive(Default)]
 pub(crate) struct Certificates {
     pub observer: Option<Observer>,
-    sources: OrdMap<SourceId, (watch::Receiver<State>, DropGuard)>,
+    sources: BTreeMap<SourceId, (watch::Receiver<State>, DropGuard)>,
     /// One copy for all tasks.
     pod: Option<Arc<Pod>>,
     /// The end of the [`FIRST_ISSUE_TIMEOUT`].

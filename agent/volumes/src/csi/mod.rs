@@ -26,10 +26,10 @@ pub mod root;
 pub(crate) mod unstage;
 mod volume;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use tokio::sync::watch;
 
@@ -52,9 +52,9 @@ pub struct Csi {
     pods_dir: PathBuf,
     memory_dir: PathBuf,
     /// Oldest first. During an update two sockets may stand for one name.
-    drivers: watch::Sender<OrdMap<Socket, Arc<Driver>>>,
+    drivers: watch::Sender<BTreeMap<Socket, Arc<Driver>>>,
     /// Mirrors the records on disk.
-    volumes: watch::Sender<OrdMap<VolumeKey, Arc<CsiVolume>>>,
+    volumes: watch::Sender<BTreeMap<VolumeKey, Arc<CsiVolume>>>,
     /// The uid of the Node; empty until it is registered.
     pub(crate) node_uid: watch::Sender<String>,
 }
@@ -78,7 +78,7 @@ impl Csi {
     pub fn in_use(&self) -> Vec<String> {
         let volumes = self.volumes.borrow();
         let attached = volumes.values().filter(|volume| volume.needs_attachment());
-        attached.map(|volume| volume.unique_name()).gather::<OrdSet<_>>().into_iter().collect()
+        attached.map(|volume| volume.unique_name()).gather::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Changes whenever [`Csi::in_use`] may have.
@@ -87,7 +87,7 @@ impl Csi {
     }
 
     /// The uids of the pods that have CSI volumes.
-    pub fn pods(&self) -> OrdSet<String> {
+    pub fn pods(&self) -> BTreeSet<String> {
         self.volumes.borrow().keys().filter(|(uid, _)| !is_holder(uid)).map(|(uid, _)| uid.clone()).gather()
     }
 

@@ -3,12 +3,12 @@
 //! The volume's record passes to a holder: a folder like a pod's. It keeps the volume in `volumesInUse`, and so attached. An earlier
 //! release treats it as a deleted pod, and unstages too.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_host::events::EventType;
 use tokio::task::JoinSet;
 
@@ -35,7 +35,8 @@ pub(super) async fn begin(host: &VolumeHost, uid: &str, volume: Arc<CsiVolume>) 
 
 /// Runs one task for each holder.
 pub(crate) async fn run(context: &Arc<Context>) {
-    let (mut changes, mut begun, mut tasks) = (context.volumes.csi.volumes.subscribe(), OrdSet::new(), JoinSet::new());
+    let (mut changes, mut begun, mut tasks) =
+        (context.volumes.csi.volumes.subscribe(), BTreeSet::new(), JoinSet::new());
     loop {
         while tasks.try_join_next().is_some() {}
         let known = std::mem::take(&mut begun);

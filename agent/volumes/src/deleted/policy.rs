@@ -1,9 +1,9 @@
 //! Decides which data of deleted volumes is purged.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_volume_types::deleted::Fate;
 
 use crate::Usage;
@@ -74,7 +74,7 @@ pub(super) fn victims(candidates: &[Candidate<'_>], mut lack: u64) -> Vec<usize>
     let mut left: Vec<_> = candidates.iter().enumerate().collect();
     let mut chosen = Vec::new();
     while lack > 0 {
-        let mut totals = OrdMap::<&str, u64>::new();
+        let mut totals = BTreeMap::<&str, u64>::new();
         for (_, candidate) in &left {
             *totals.entry(candidate.namespace).or_default() += candidate.amount;
         }

@@ -1,6 +1,7 @@
 //! What a pod holds of its ResourceClaims: `DATA/agent/pods/<uid>/resource-claims.json`.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::device_claim;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,7 @@ use super::protocol::{Claim, Device};
 pub(super) const FILE: &str = "resource-claims.json";
 
 /// Devices by the name of their driver.
-pub type Devices = OrdMap<String, Vec<Device>>;
+pub type Devices = BTreeMap<String, Vec<Device>>;
 
 /// An entry of a pod's `spec.resourceClaims`, or the claim for its extended resources.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

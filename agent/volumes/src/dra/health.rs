@@ -2,10 +2,10 @@
 //!
 //! It is kept in memory only. A device is `Unknown` until it is reported, when its report has expired, and when the stream has ended.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::device_claim::MAX_HEALTH_MESSAGE;
 use coracle_apimachinery::names::{LABEL_MAX, SUBDOMAIN_MAX};
 use coracle_common::grpc::{self, Code, GrpcError};
@@ -58,7 +58,7 @@ struct Report {
 
 /// What one instance of a driver has reported.
 #[derive(Default)]
-pub(super) struct Reports(OrdMap<Identifier, Report>);
+pub(super) struct Reports(BTreeMap<Identifier, Report>);
 
 impl Reports {
     /// A response need not name all devices. Returns whether a pod's status may change.

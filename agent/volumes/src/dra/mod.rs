@@ -17,12 +17,12 @@ mod prepare;
 pub mod protocol;
 pub(crate) mod slices;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::ApiError;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::device_claim::ClaimError;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::pod::containers;
@@ -84,19 +84,19 @@ pub enum DraError {
 /// The DRA drivers of this node and the claims of its pods.
 pub struct Dra {
     /// Oldest first. During an update two sockets may stand for one name.
-    drivers: watch::Sender<OrdMap<Socket, Arc<Driver>>>,
+    drivers: watch::Sender<BTreeMap<Socket, Arc<Driver>>>,
     state: Mutex<State>,
     /// Locked after the other two.
-    health: Mutex<OrdMap<Socket, health::Reports>>,
+    health: Mutex<BTreeMap<Socket, health::Reports>>,
     health_changed: watch::Sender<()>,
 }
 
 #[derive(Default)]
 struct State {
     /// By the pod's uid; mirrors the checkpoints.
-    pods: OrdMap<String, Vec<Held>>,
+    pods: BTreeMap<String, Vec<Held>>,
     /// By the claim's uid. Not kept on disk: a reboot undoes what drivers have prepared.
-    prepared: OrdMap<String, Devices>,
+    prepared: BTreeMap<String, Devices>,
 }
 
 impl Dra {
@@ -115,7 +115,7 @@ impl Dra {
     }
 
     /// The uids of the pods that hold claims.
-    pub fn pods(&self) -> OrdSet<String> {
+    pub fn pods(&self) -> BTreeSet<String> {
         self.state.lock().pods.keys().cloned().gather()
     }
 
@@ -133,7 +133,7 @@ impl Dra {
     pub fn cdi_devices(&self, pod: &Pod, container: &Container) -> Vec<String> {
         let devices =
             self.of_container(pod, container).into_iter().flat_map(|held| held.devices.into_values().flatten());
-        let mut seen = OrdSet::new();
+        let mut seen = BTreeSet::new();
         devices.flat_map(|device| device.cdi_ids).filter(|id| seen.insert(id.clone())).collect()
     }
 
@@ -143,7 +143,7 @@ impl Dra {
         for held in self.of_container(pod, container) {
             let claim = if held.entry.is_empty() { &held.claim.name } else { &held.entry };
             for request in held.requests_of(pod, container) {
-                let (mut devices, mut seen) = (Vec::new(), OrdSet::new());
+                let (mut devices, mut seen) = (Vec::new(), BTreeSet::new());
                 for (driver, prepared) in &held.devices {
                     let own = prepared.iter().filter(|device| checkpoint::satisfies(device, request));
                     let reported = own.map(|device| self.health_of(driver, device));

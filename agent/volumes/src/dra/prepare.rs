@@ -3,11 +3,11 @@
 //! The checkpoint names a claim before any driver is called for it and until every driver has undone it. So after a crash a call may
 //! be repeated, which drivers must allow, but none is left out.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use coracle_apimachinery::client::Key;
 use coracle_apimachinery::client::resource::RESOURCE_CLAIMS;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::device_claim::{self, PodClaim};
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::files;
@@ -46,7 +46,7 @@ pub async fn prepare(host: &VolumeHost, pod: &Pod) -> Result<(), DraError> {
         drivers.push(dra.driver(name).await?);
     }
     save(host, uid, &held)?;
-    let mut prepared: OrdMap<String, Devices> = OrdMap::new();
+    let mut prepared: BTreeMap<String, Devices> = BTreeMap::new();
     for (driver, claims) in drivers.iter().zip(batches.values()) {
         for (claim, devices) in driver.prepare(claims).await? {
             prepared.entry(claim).or_default().insert(driver.name.clone(), devices);
@@ -75,7 +75,7 @@ pub async fn unprepare(host: &VolumeHost, uid: &str) -> Result<(), DraError> {
     let batches = {
         let state = &mut *dra.state.lock();
         let others = state.pods.iter().filter(|(other, _)| *other != uid).flat_map(|(_, held)| held);
-        let shared: OrdSet<&String> = others.map(|held| &held.claim.uid).gather();
+        let shared: BTreeSet<&String> = others.map(|held| &held.claim.uid).gather();
         let unused: Vec<&Held> = held.iter().filter(|held| !shared.contains(&held.claim.uid)).collect();
         state.prepared.retain(|claim, _| !unused.iter().any(|held| held.claim.uid == *claim));
         by_driver(unused.into_iter())
@@ -111,7 +111,7 @@ async fn fetch(host: &VolumeHost, pod: &Pod, entry: &PodClaim) -> Result<Held, D
 
 /// In the order of the names, so that pods that share several claims cannot deadlock.
 async fn lock(host: &VolumeHost, held: &[Held]) -> Vec<OwnedMutexGuard<()>> {
-    let names: OrdSet<String> =
+    let names: BTreeSet<String> =
         held.iter().map(|held| format!("ResourceClaim {}/{}", held.claim.namespace, held.claim.name)).gather();
     let mut guards = Vec::new();
     for name in names {
@@ -128,8 +128,8 @@ fn check_namesakes(host: &VolumeHost, held: &[Held]) -> Result<(), DraError> {
     old.map_or(Ok(()), |old| Err(DraError::Namesake(old.claim.clone())))
 }
 
-fn by_driver<'a>(held: impl Iterator<Item = &'a Held>) -> OrdMap<String, Vec<Claim>> {
-    let mut batches: OrdMap<String, Vec<Claim>> = OrdMap::new();
+fn by_driver<'a>(held: impl Iterator<Item = &'a Held>) -> BTreeMap<String, Vec<Claim>> {
+    let mut batches: BTreeMap<String, Vec<Claim>> = BTreeMap::new();
     for held in held {
         for driver in held.devices.keys() {
             let claims = batches.entry(driver.clone()).or_default();

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::grpc;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
@@ -117,7 +116,7 @@ impl Driver {
     }
 
     /// The devices of each claim, by its uid.
-    pub async fn prepare(&self, claims: &[Claim]) -> Result<OrdMap<String, Vec<Device>>, DraError> {
+    pub async fn prepare(&self, claims: &[Claim]) -> Result<BTreeMap<String, Vec<Device>>, DraError> {
         const METHOD: &str = "NodePrepareResources";
         let response: PrepareResponse = self.call(METHOD, claims).await?;
         check(claims, &response.claims, |result| &result.error).map_err(|why| self.error(METHOD, why))?;

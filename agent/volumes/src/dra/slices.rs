@@ -3,11 +3,11 @@
 //! The names of the drivers are kept in `DATA/agent/dra-drivers.json` for those that vanish while no agent runs. Without a
 //! driver, the task has no timer and sends no request.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_apimachinery::client::query_escape;
 use coracle_apimachinery::client::resource::RESOURCE_SLICES;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::files;
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ enum State {
 pub(crate) async fn run(context: &Context) {
     let (dra, path) = (&context.volumes.dra, context.volumes.pods_dir.with_file_name(NAMES_FILE));
     let mut saved: Vec<String> = super::read(&path).unwrap_or_default();
-    let mut known: OrdMap<String, State> = saved.iter().map(|name| (name.clone(), State::Present)).gather();
+    let mut known: BTreeMap<String, State> = saved.iter().map(|name| (name.clone(), State::Present)).gather();
     let mut drivers = dra.drivers.subscribe();
     loop {
         let registered: Vec<String> = drivers.borrow_and_update().values().map(|driver| driver.name.clone()).collect();

@@ -17,6 +17,7 @@ mod resting;
 mod stage;
 mod transfer;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -25,7 +26,6 @@ use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_host::tree::{self, CopyError, RestingPart, Sender};
 use coracle_volume_types::{self as types, Action, Blank, FailureKind, Hook, LEASE, Reply, Request, Survey};
 use parking_lot::{Mutex, RwLock};
@@ -66,7 +66,7 @@ impl From<CopyError> for WorkError {
 
 /// The workspaces of this node, by name.
 #[derive(Clone, Default)]
-pub(crate) struct Workspaces(Arc<Mutex<OrdMap<String, Arc<Workspace>>>>);
+pub(crate) struct Workspaces(Arc<Mutex<BTreeMap<String, Arc<Workspace>>>>);
 
 struct Workspace {
     /// Every action holds it for reading, so that the folders outlast the action.

@@ -3,9 +3,9 @@
 //! `POST` [`AGENT_PATH`] with an [`AgentRequest`] answers an [`AgentResponse`]. What joining servers exchange at [`SERVER_PATH`]
 //! only servers know.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use coracle_apimachinery::collections::OrdMap;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
@@ -60,7 +60,7 @@ pub struct AgentResponse {
 pub const ALIASES_ANNOTATION: &str = "coracle.io/servers";
 
 /// The aliases by each server's own `host:port`.
-pub type ServerAliases = OrdMap<String, ServerAlias>;
+pub type ServerAliases = BTreeMap<String, ServerAlias>;
 
 /// How a server is found and recognized at other addresses than its own.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,9 +3,8 @@
 //! A backend without a route or a probe has no symptom of its own. Only calls that the kernel has seen count as a dependency, and
 //! only within a namespace, so that no tenant can turn the advice of another into a problem.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_common::findings::Code;
 
 use super::connections::Addresses;
@@ -31,8 +30,8 @@ struct Callee<'c, 'a> {
 type Calls<'c, 'a> = HashMap<Ref<'a>, Vec<Callee<'c, 'a>>>;
 
 pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
-    let mut called: HashMap<Ref, OrdSet<&str>> = HashMap::new();
-    let mut failing: OrdMap<Ref, (Subject, FaultId)> = OrdMap::new();
+    let mut called: HashMap<Ref, BTreeSet<&str>> = HashMap::new();
+    let mut failing: BTreeMap<Ref, (Subject, FaultId)> = BTreeMap::new();
     for call in cluster.all_evidence().flat_map(|evidence| &evidence.calls) {
         let Some(caller) = Subject::of_attempt(cluster, &call.namespace, &call.pod, call.age) else { continue };
         called.entry(caller.owner).or_default().insert(&call.address);
@@ -43,7 +42,7 @@ pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
     if failing.is_empty() {
         return;
     }
-    let namespaces: OrdSet<&str> = failing.keys().map(|owner| owner.namespace).collect();
+    let namespaces: BTreeSet<&str> = failing.keys().map(|owner| owner.namespace).collect();
     called.retain(|owner, _| namespaces.contains(owner.namespace));
     let calls = resolve(cluster, called);
     for (caller, failure) in failing.into_values() {
@@ -60,7 +59,7 @@ fn failure_of<'a>(caller: Subject<'_, 'a>, faults: &Faults<'a>) -> Option<FaultI
     (is_open && matches!(fault.code, Code::RequestsFailing | Code::ReadinessProbeFailing)).then_some(failure)
 }
 
-fn resolve<'c, 'a>(cluster: &'c Cluster<'a>, called: HashMap<Ref<'a>, OrdSet<&'a str>>) -> Calls<'c, 'a> {
+fn resolve<'c, 'a>(cluster: &'c Cluster<'a>, called: HashMap<Ref<'a>, BTreeSet<&'a str>>) -> Calls<'c, 'a> {
     let addresses = Addresses::new(cluster);
     let find = |namespace: &str, address: &str| {
         let service = addresses.services.get(address).copied().filter(|it| &*it.metadata.namespace == namespace);

@@ -1,6 +1,7 @@
 //! Log collectors that choose their parser by the prefix of a container's id.
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::findings::Code;
 
@@ -17,8 +18,8 @@ pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
     if collectors.is_empty() {
         return;
     }
-    let mut examples: OrdMap<&str, &Pod> = OrdMap::new();
-    let mut newest: OrdMap<&str, &Pod> = OrdMap::new();
+    let mut examples: BTreeMap<&str, &Pod> = BTreeMap::new();
+    let mut newest: BTreeMap<&str, &Pod> = BTreeMap::new();
     for pod in cluster.all.pods.iter().filter(|pod| pod.is_active()) {
         if has_own_prefix(pod) {
             examples.entry(&pod.node_name).or_insert(pod);
@@ -28,7 +29,7 @@ pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
             *known = pod;
         }
     }
-    let nodes: OrdSet<&str> = collectors.iter().map(|pod| &*pod.node_name).gather();
+    let nodes: BTreeSet<&str> = collectors.iter().map(|pod| &*pod.node_name).gather();
     let affected = nodes.into_iter().filter(|node| examples.contains_key(node));
     let is_set = affected.filter_map(|node| newest.get(node).copied()).all(shows_setting);
     for collector in collectors {

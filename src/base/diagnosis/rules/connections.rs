@@ -1,9 +1,8 @@
 //! Connections that a NetworkPolicy has dropped, or that went to an address without a pod or Service.
 
 use std::cell::RefCell;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Order;
 use coracle_common::evidence::connection::{Connection, Outcome, Peer};
 use coracle_common::findings::Code;
@@ -49,7 +48,7 @@ pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
     // A symptom keeps its first explanation. Nothing works without names, and applications need the cluster more than the internet.
     entries.order_by_key(|entry| (entry.peer, std::cmp::Reverse(entry.outcome), &entry.address, entry.port));
     let addresses = Addresses::new(cluster);
-    let mut examined: OrdMap<(Ref, Outcome), HashSet<(&str, u16)>> = OrdMap::new();
+    let mut examined: BTreeMap<(Ref, Outcome), HashSet<(&str, u16)>> = BTreeMap::new();
     let mut unexplained: HashMap<Ref, FaultId> = HashMap::new();
     for entry in entries {
         let Some(subject) = Subject::of_attempt(cluster, &entry.namespace, &entry.pod, entry.age) else { continue };

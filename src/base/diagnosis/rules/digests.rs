@@ -1,6 +1,7 @@
 //! Replicas that run different images under one tag, because it was pushed or imported again between their starts.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use coracle_common::cluster_images::{self, DOMAIN};
 use coracle_common::findings::Code;
 
@@ -50,7 +51,7 @@ pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
         };
         let settled =
             pods.iter().filter(|pod| pod.is_active() && cluster.age(&pod.metadata) > SETTLED && !is_lost(pod));
-        let mut groups = OrdMap::new();
+        let mut groups = BTreeMap::new();
         settled.for_each(|pod| add_pod(cluster, &mut groups, pod));
         if let Some(versions) = groups.values().find(|versions| versions.len() > 1) {
             faults.add(fault(owner, versions));
@@ -68,7 +69,7 @@ fn rolls_out(workload: Ref<'_>) -> bool {
     [Kind::Deployment, Kind::StatefulSet, Kind::DaemonSet].into_iter().any(|kind| workload.is(kind))
 }
 
-fn add_pod<'a>(cluster: &Cluster<'a>, groups: &mut OrdMap<Peers<'a>, Vec<Version<'a>>>, pod: &'a Pod) {
+fn add_pod<'a>(cluster: &Cluster<'a>, groups: &mut BTreeMap<Peers<'a>, Vec<Version<'a>>>, pod: &'a Pod) {
     for (container, status) in pod.containers() {
         let (id, image) = (status.image_id, &*container.image);
         if id == ImageId::Unknown || image.contains('@') || pod.is_init(container) {

@@ -1,6 +1,7 @@
 //! Requests of service accounts that the API has refused, or whose kind it does not serve.
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_common::evidence::refusal::{Refusal, Request};
 use coracle_common::findings::Code;
 
@@ -29,7 +30,7 @@ struct Target<'a> {
 }
 
 pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
-    let mut groups: OrdMap<(bool, Ref, Ref), Group> = OrdMap::new();
+    let mut groups: BTreeMap<(bool, Ref, Ref), Group> = BTreeMap::new();
     for refusal in cluster.all_evidence().flat_map(|evidence| &evidence.refusals).filter(|it| is_plain(&it.request)) {
         let Refusal { namespace, request, is_unknown_kind, age, .. } = refusal;
         let account = Kind::ServiceAccount.named(namespace, &request.account);
@@ -71,8 +72,8 @@ fn is_plain(request: &Request) -> bool {
 
 /// The remedy has no command, because a pod must not get a right merely by requesting it.
 fn refused<'a>(object: Ref<'a>, account: Ref<'a>, requests: &[&'a Request]) -> Fault<'a> {
-    let mut rules: OrdMap<Target, OrdSet<&str>> = OrdMap::new();
-    let mut actions = OrdSet::new();
+    let mut rules: BTreeMap<Target, BTreeSet<&str>> = BTreeMap::new();
+    let mut actions = BTreeSet::new();
     for request in requests {
         let Request { verb, group, scope, path, .. } = request;
         let (action, fields) = if path.is_empty() {
@@ -113,7 +114,8 @@ fn unknown<'a>(object: Ref<'a>, requests: &[&Request]) -> Fault<'a> {
         let api_version = if group.is_empty() { version.clone() } else { format!("{group}/{version}") };
         if resource.is_empty() { api_version } else { format!("{resource} of {api_version}") }
     };
-    let what = format!("requests {}, which the API does not serve", list(OrdSet::from_iter(requests.iter().map(kind))));
+    let what =
+        format!("requests {}, which the API does not serve", list(BTreeSet::from_iter(requests.iter().map(kind))));
     let remedy =
         "install the CustomResourceDefinitions that it needs, or upgrade it if Kubernetes has removed that version";
     Fault::new(Code::ApiKindUnknown, object, what, remedy)

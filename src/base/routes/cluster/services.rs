@@ -1,6 +1,7 @@
 //! The Services in `kube-system` that lead to entry points: those of Traefik's chart, and those that select its pods.
 
-use coracle_apimachinery::collections::OrdSet;
+use std::collections::BTreeSet;
+
 use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
@@ -85,7 +86,7 @@ pub fn needing_address(objects: &Objects) -> Vec<String> {
 }
 
 /// The chart's Services. The first of them also gets the `ports` of the other routes on the shared addresses.
-pub fn wanted(objects: &Objects, balancer: Balancer, ports: &OrdSet<u16>) -> Vec<Value> {
+pub fn wanted(objects: &Objects, balancer: Balancer, ports: &BTreeSet<u16>) -> Vec<Value> {
     let (cluster, needing, mut wanted) = (objects.cluster(), needing_address(objects), Vec::new());
     for (key, values) in members(&cluster.services).filter(|_| !cluster.has_traefik) {
         let (name, mut spec) = (name(key), json!({"ipFamilyPolicy": "PreferDualStack"}));

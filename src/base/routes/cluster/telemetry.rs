@@ -1,10 +1,9 @@
 //! Traefik's options for Prometheus and for its access log, and the names that both give to routes.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
-
-use coracle_apimachinery::collections::OrdMap;
 
 use super::{Unset, flag, list, timeout};
 
@@ -67,7 +66,7 @@ pub enum Mode {
 
 /// By lower-case name. The empty one has the default.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Modes(OrdMap<String, Mode>);
+pub struct Modes(BTreeMap<String, Mode>);
 
 impl Prometheus {
     /// The upper bounds of durations, in seconds.

@@ -1,9 +1,8 @@
 //! Reads the values of Traefik's chart. Like the chart, it turns them into the options of Traefik's command line.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::json::{items, text};
 use serde_json::{Value, json};
 
@@ -63,7 +62,7 @@ pub fn digest(values: &Value) -> Result<Value, InvalidValue> {
     let services = services::of_values(&values["service"]);
     let mut spec = json!({"tlsStore": values["tlsStore"], "tlsOptions": values["tlsOptions"], "services": services});
     let mut trial = Cluster { all_entry_points: EntryPoint::of_chart(), ..Cluster::default() };
-    let (mut ignored, mut unsupported) = (OrdSet::new(), OrdSet::new());
+    let (mut ignored, mut unsupported) = (BTreeSet::new(), BTreeSet::new());
     for (key, value) in options(values, &mut ignored) {
         let resolver = key.strip_prefix("certificatesresolvers.").and_then(|rest| rest.split_once(".acme."));
         if let Some((name, option)) = resolver {
@@ -144,7 +143,7 @@ fn check(spec: &Value) -> Result<(), InvalidValue> {
     Ok(())
 }
 
-fn options(values: &Value, ignored: &mut OrdSet<String>) -> Options {
+fn options(values: &Value, ignored: &mut BTreeSet<String>) -> Options {
     let mut options = Options::new();
     for (key, value) in members(values) {
         match key.as_str() {

@@ -3,12 +3,11 @@
 //! Each has a Service of type LoadBalancer that leads from an address of the pool to private ports of the nodes' proxies. The Service
 //! is the only record of those ports. It is in `kube-system`, because whoever can edit it can serve another Gateway's traffic.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use coracle_apimachinery::address::parse_ip;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::load_balancer::AddressPool;
@@ -175,7 +174,7 @@ pub fn wanted_services(
         return Vec::new();
     }
     let entries = existing.values().flat_map(|service| items(&service["spec"]["ports"]));
-    let mut used: OrdSet<u16> = entries.filter_map(|entry| port_number(&entry["targetPort"])).gather();
+    let mut used: BTreeSet<u16> = entries.filter_map(|entry| port_number(&entry["targetPort"])).gather();
     let mut wanted = Vec::new();
     for gateway in spec::gateways(objects).iter().filter(|gateway| gateway.has_own_address && gateway.refusal.is_none())
     {
@@ -187,7 +186,7 @@ pub fn wanted_services(
             continue;
         }
         let accepted = gateway.listeners.iter().filter(|listener| listener.refusal.is_none());
-        let numbers: OrdSet<u16> = accepted.map(|listener| listener.port).gather();
+        let numbers: BTreeSet<u16> = accepted.map(|listener| listener.port).gather();
         let known = existing.get(&service_name(gateway).name);
         let entry = |port: u16| {
             let private = known.and_then(|known| target_port(known, port)).or_else(|| allocate(&mut used))?;
@@ -203,7 +202,7 @@ pub fn wanted_services(
 }
 
 /// Prefers the ports above all used ones, because some node may still forward to one that was just released.
-fn allocate(used: &mut OrdSet<u16>) -> Option<u16> {
+fn allocate(used: &mut BTreeSet<u16>) -> Option<u16> {
     let highest = used.last().copied().unwrap_or_default();
     let port = PRIVATE_PORTS
         .filter(|port| *port > highest)

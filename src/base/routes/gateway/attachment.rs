@@ -1,9 +1,9 @@
 //! Which listeners a route is attached to, and for which host names.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_apimachinery::budget;
-use coracle_apimachinery::collections::OrdSet;
 use serde_json::Value;
 
 use super::api::{self, Reference};
@@ -39,7 +39,7 @@ pub(super) struct Attachment {
     /// The position in the Gateway.
     pub listener: usize,
     /// The names that both the listener and the route have. Never empty.
-    pub hosts: OrdSet<Host>,
+    pub hosts: BTreeSet<Host>,
 }
 
 impl<'a> Route<'a> {

@@ -1,6 +1,6 @@
 //! A route on a Gateway that is closed or omitted refuses its requests, which would reach the routes of other Gateways and Ingresses.
 
-use coracle_apimachinery::collections::OrdSet;
+use std::collections::BTreeSet;
 
 use super::attachment::{Parent, Route};
 use super::policy::Policies;
@@ -14,13 +14,13 @@ pub(super) fn add(
     builder: &mut Builder<'_>,
     route: &Route<'_>,
     parents: &[&Parent<'_>],
-    served: &OrdSet<(Listener, Host)>,
+    served: &BTreeSet<(Listener, Host)>,
 ) {
     let (origin, policies, output) = (&route.origin, &mut Policies::default(), Rules::default());
     let compiler = Compiler { builder: &mut *builder, policies, origin, upstream: &Upstream::Passthrough, output };
     let rules = compiler.close(&route.rules, "").rules;
     let size: usize = rules.iter().map(|(_, rule)| rule.matches.size()).sum();
-    let mut done = OrdSet::new();
+    let mut done = BTreeSet::new();
     done.extend(served.iter().map(|(site, host)| (site.port, &site.host, host)));
     for parent in parents {
         let gateway = &route.gateways[parent.gateway];

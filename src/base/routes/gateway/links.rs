@@ -1,8 +1,7 @@
 //! What Gateways, routes and policies learn from each other's compilation.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 
 use super::listeners::Listeners;
 use crate::incremental::inputs::{Input, Token};
@@ -19,13 +18,13 @@ pub(crate) struct OwnLinks {
     /// The Gateways that accept a route, each with the position of a listener.
     pub(super) attached: Vec<(Name, usize)>,
     /// The Services of a route that have a policy, each with a Gateway.
-    pub(super) used: OrdSet<(Name, Name)>,
+    pub(super) used: BTreeSet<(Name, Name)>,
 }
 
 /// The [`OwnLinks`] of all objects.
 #[derive(Default)]
 pub(crate) struct Links {
-    listeners: OrdMap<Name, Arc<Listeners>>,
+    listeners: BTreeMap<Name, Arc<Listeners>>,
     attached: Tally<(Name, usize)>,
     used: Tally<(Name, Name)>,
 }
@@ -37,7 +36,7 @@ impl Links {
         name: &Name,
         old: &OwnLinks,
         new: &OwnLinks,
-        reports: &mut OrdSet<Origin>,
+        reports: &mut BTreeSet<Origin>,
     ) -> Vec<Token> {
         let mut changed = Vec::new();
         if old.listeners != new.listeners {

@@ -1,8 +1,8 @@
 //! What objects of the Gateway API claim and name. Host names belong to the Gateway's namespace, which decides who may attach.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 
 use super::attachment::Route;
@@ -61,7 +61,7 @@ pub(crate) fn route(objects: &Objects, origin: &Origin) -> Option<Outline> {
         let parents = route.parents.iter().filter(|parent| parent.gateway == at);
         let attachments = parents.flat_map(|parent| parent.attachments.iter().flatten());
         // A listener has claimed its own name.
-        let hosts: OrdSet<&Host> = attachments
+        let hosts: BTreeSet<&Host> = attachments
             .flat_map(|to| to.hosts.iter().filter(move |host| **host != gateway.listeners[to.listener].host))
             .gather();
         let shared_with =
@@ -82,7 +82,7 @@ pub(crate) fn route(objects: &Objects, origin: &Origin) -> Option<Outline> {
 
 /// The Services of a route, their CAs, and what its Middlewares name.
 fn references(objects: &Objects, route: &Route<'_>) -> Named {
-    let (mut named, mut services, extensions) = (Named::default(), OrdSet::new(), Extensions::new(objects));
+    let (mut named, mut services, extensions) = (Named::default(), BTreeSet::new(), Extensions::new(objects));
     for rule in &route.rules {
         for extension in rule.all_filters().map(|filter| &filter.extension_ref).filter(|it| Extensions::supports(it)) {
             extensions.references(&route.origin, extension, &mut named);

@@ -1,8 +1,8 @@
 //! BackendTLSPolicies: which one applies to a Service's port, and their status for each Gateway that uses it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::json::text;
 use serde_json::{Value, json};
 
@@ -24,7 +24,7 @@ const CA_KEY: &str = "ca.crt";
 
 /// The policies that one route uses, each parsed once.
 #[derive(Default)]
-pub(super) struct Policies(OrdMap<Name, Result<Arc<BackendTls>, Fault>>);
+pub(super) struct Policies(BTreeMap<Name, Result<Arc<BackendTls>, Fault>>);
 
 /// A policy for a Service.
 struct Targeting<'a> {
@@ -75,7 +75,7 @@ pub(crate) fn add(builder: &mut Builder<'_>) {
     let (objects, links) = (builder.objects, builder.links);
     let Some((name, object)) = objects.get_with_name(Kind::BackendTlsPolicy, &builder.id.origin.name) else { return };
     // Each with the reason why the policy does not apply there.
-    let mut gateways = OrdMap::<&Name, Option<Fault>>::new();
+    let mut gateways = BTreeMap::<&Name, Option<Fault>>::new();
     for (service, section) in targets(name, object) {
         for gateway in links.users(&service) {
             let known = gateways.entry(gateway).or_default();

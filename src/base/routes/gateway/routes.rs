@@ -1,6 +1,7 @@
 //! Adds a route to the listeners that accept it, and reports its status for each parent.
 
-use coracle_apimachinery::collections::OrdSet;
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use super::attachment::{Attachment, Parent, Route};
@@ -44,9 +45,9 @@ struct Adding<'a, 'b> {
     /// The route is compiled once for each way of connecting to its backends.
     variants: Vec<(Upstream, Rules)>,
     /// Several parents can lead to the same site.
-    added: OrdSet<(Listener, Host)>,
+    added: BTreeSet<(Listener, Host)>,
     /// The positions of the Gateways and listeners whose `attachedRoutes` include the route.
-    counted: OrdSet<(usize, usize)>,
+    counted: BTreeSet<(usize, usize)>,
 }
 
 impl Adding<'_, '_> {

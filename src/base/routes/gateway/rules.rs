@@ -1,10 +1,10 @@
 //! Compiles the rules of one route. A rule that cannot be served as written responds with 500, so that its requests do not reach a
 //! less specific rule that lacks its filters.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::{budget, duration};
 use http::StatusCode;
@@ -50,7 +50,7 @@ pub(super) struct Rules {
     pub is_void: bool,
     pub unresolved: Vec<Fault>,
     /// The Services to which BackendTLSPolicies apply.
-    pub services: OrdSet<Name>,
+    pub services: BTreeSet<Name>,
 }
 
 /// Compiles one route for the listeners that have the same [`Upstream`].
@@ -278,7 +278,7 @@ fn retry(spec: &api::Retry<'_>) -> Result<Retry, Fault> {
     let attempts = u32::try_from(wanted).ok().filter(|attempts| *attempts <= RETRIES_MAX);
     let attempts =
         attempts.ok_or_else(|| Fault::unsupported(format!("retry.attempts is {wanted}; use 0 to {RETRIES_MAX}")))?;
-    let codes: OrdSet<u16> = spec.codes.iter().filter_map(|code| u16::try_from(*code).ok()).gather();
+    let codes: BTreeSet<u16> = spec.codes.iter().filter_map(|code| u16::try_from(*code).ok()).gather();
     Ok(Retry {
         attempts,
         codes: codes.into_iter().collect(),

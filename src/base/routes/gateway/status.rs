@@ -1,8 +1,8 @@
 //! Merges the wanted status of an object with the stored one and with what the nodes serve.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::json::{items, text};
 use serde_json::{Value, json};
 
@@ -25,7 +25,7 @@ pub struct Serving {
     /// The addresses that Gateways without their own share.
     pub addresses: Vec<IpAddr>,
     /// An error is the reason why no node can serve the port. A port that is absent is pending.
-    pub ports: OrdMap<u16, Result<(), String>>,
+    pub ports: BTreeMap<u16, Result<(), String>>,
 }
 
 /// The whole new `status` of an object, or `None` if the stored one is right. `wanted` is the status of its report, if it has one.

@@ -1,10 +1,10 @@
 //! Records what a piece of work reads. The accessors record, so a translation of a kind never lists its dependencies.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 
 use coracle_apimachinery::budget;
-use coracle_apimachinery::collections::OrdSet;
 
 use crate::objects::{Id, Kind};
 use crate::table::{Host, Name};
@@ -53,7 +53,7 @@ pub(crate) enum Input<'a> {
 pub(crate) type Token = u64;
 
 thread_local! {
-    static READ: RefCell<Option<OrdSet<Token>>> = const { RefCell::new(None) };
+    static READ: RefCell<Option<BTreeSet<Token>>> = const { RefCell::new(None) };
 }
 
 impl Input<'_> {
@@ -74,7 +74,7 @@ pub(crate) struct Recording(());
 
 impl Recording {
     pub(crate) fn start() -> Self {
-        READ.set(Some(OrdSet::new()));
+        READ.set(Some(BTreeSet::new()));
         Self(())
     }
 
@@ -91,7 +91,7 @@ impl Drop for Recording {
 
 /// The objects that belong to each input, such as its readers, the oldest first.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Index(OrdSet<(Token, Option<Id>)>);
+pub(crate) struct Index(BTreeSet<(Token, Option<Id>)>);
 
 impl Index {
     pub(crate) fn insert(&mut self, id: &Id, tokens: &[Token]) {

@@ -3,9 +3,8 @@
 //! The result does not depend on the order of changes, so the leader and all proxies agree. Only a namespace with a refused object is
 //! ever counted again as a whole.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 
 use super::tally::Tally;
 use crate::objects::Id;
@@ -48,13 +47,13 @@ pub type Admission = Result<(), &'static Limit>;
 /// The accounts of all namespaces.
 #[derive(Default)]
 pub struct Ledger {
-    accounts: OrdMap<String, Account>,
-    unsettled: OrdSet<String>,
+    accounts: BTreeMap<String, Account>,
+    unsettled: BTreeSet<String>,
 }
 
 #[derive(Default)]
 struct Account {
-    entries: OrdMap<Id, (Box<[Charge]>, Admission)>,
+    entries: BTreeMap<Id, (Box<[Charge]>, Admission)>,
     used: Usage,
     refused: usize,
 }
@@ -62,7 +61,7 @@ struct Account {
 /// Of the admitted objects.
 #[derive(Default)]
 struct Usage {
-    totals: OrdMap<&'static Limit, usize>,
+    totals: BTreeMap<&'static Limit, usize>,
     shared: Tally<(u64, &'static Limit)>,
 }
 

@@ -1,10 +1,9 @@
 //! The objects whose work has run out of CPU time or panicked, which need not happen again.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::Backoff;
-use coracle_apimachinery::collections::OrdMap;
 
 use super::unit;
 use crate::objects::Id;
@@ -13,7 +12,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(120), Duration::from_s
 
 /// A namespace retries one object after each delay, so that many expensive ones cost no more than one.
 #[derive(Default)]
-pub(crate) struct Retries(OrdMap<String, Queue>);
+pub(crate) struct Retries(BTreeMap<String, Queue>);
 
 struct Queue {
     ids: VecDeque<Id>,

@@ -1,14 +1,14 @@
 //! Counts the users of values.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
 
 /// A set in which a value stays until it was removed as often as it was added.
 #[derive(Debug)]
-pub(crate) struct Tally<T>(pub OrdMap<T, usize>);
+pub(crate) struct Tally<T>(pub BTreeMap<T, usize>);
 
 impl<T> Default for Tally<T> {
     fn default() -> Self {
-        Self(OrdMap::new())
+        Self(BTreeMap::new())
     }
 }
 

@@ -1,6 +1,7 @@
 //! Reads annotations, and judges those that nothing has read.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use serde_json::{Map, Value};
 
 use crate::message::Message;
@@ -148,7 +149,7 @@ impl Findings {
 
 /// The annotations of one object that have not been read yet.
 pub(super) struct Annotations<'a> {
-    unread: OrdMap<&'a str, &'a str>,
+    unread: BTreeMap<&'a str, &'a str>,
     /// Bytes of the values that were read.
     pub size: usize,
 }

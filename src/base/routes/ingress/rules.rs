@@ -3,9 +3,9 @@
 //! An Ingress that cannot be served as written keeps its matches and responds with 503. Without them, its requests would reach a
 //! shorter path of the same host, which often leads to the same backend without the protection.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::{Gather, Order};
 use http::StatusCode;
 use k8s_openapi::api::networking::v1::IngressBackend;
@@ -283,7 +283,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
 
     fn drafts(&mut self, settings: &Settings, ports: &[&EntryPoint]) -> Vec<Draft<'a>> {
         let (ingress, namespace) = (self.ingress, self.ingress.namespace());
-        let usable: OrdSet<&Host> = self.hosts.iter().gather();
+        let usable: BTreeSet<&Host> = self.hosts.iter().gather();
         let mut drafts = Vec::new();
         for path in ingress.paths.iter().filter(|path| usable.contains(&path.host)) {
             let is_regex_host =
@@ -337,7 +337,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
 
     fn reserve(&mut self, rules: usize) -> Result<(), String> {
         // A TLS host without a rule still makes a site.
-        let hosts: OrdSet<&Host> = self.hosts.iter().gather();
+        let hosts: BTreeSet<&Host> = self.hosts.iter().gather();
         let tls_hosts = self.ingress.tls.iter().flat_map(|entry| &entry.hosts).filter(|host| !hosts.contains(host));
         self.builder.reserve(rules + tls_hosts.count())
     }

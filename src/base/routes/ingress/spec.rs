@@ -1,6 +1,7 @@
 //! The paths and TLS entries of Ingresses, and the limits on them.
 
-use coracle_apimachinery::collections::OrdSet;
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::networking::v1::{IngressBackend, IngressRule, IngressSpec, IngressTLS};
 use serde::Deserialize;
 use serde_json::Value;
@@ -65,7 +66,7 @@ pub(super) struct TlsEntry {
     /// Whether it names no Secret, which selects any certificate that covers its hosts.
     pub is_implicit: bool,
     /// Empty stands for the hosts of the rules.
-    pub hosts: OrdSet<Host>,
+    pub hosts: BTreeSet<Host>,
 }
 
 impl<'a> Ingress<'a> {
@@ -75,7 +76,7 @@ impl<'a> Ingress<'a> {
 
     pub(super) fn new(origin: &Origin, document: &'a Document) -> Self {
         let (name, object, spec) = (&origin.name, &document.head, &document.spec);
-        let (mut paths, mut hosts, mut seen) = (Vec::new(), Vec::new(), OrdSet::new());
+        let (mut paths, mut hosts, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
         for IngressRule { host, http } in spec.rules.iter().flatten() {
             let host = Host::of_ingress(host.as_deref().unwrap_or_default());
             paths.extend(http.iter().flat_map(|http| &http.paths).map(|path| Path {

@@ -1,8 +1,8 @@
 //! The certificates of an Ingress.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdSet;
 use rustls::server::ParsedCertificate;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, ServerName};
@@ -106,9 +106,9 @@ struct Entry<'a> {
     certificate: Option<Arc<Certificate>>,
     leaf: Option<CertificateDer<'static>>,
     /// Its hosts, without those of other namespaces.
-    listed: OrdSet<Host>,
+    listed: BTreeSet<Host>,
     /// The hosts of rules that get its certificate.
-    served: OrdSet<Host>,
+    served: BTreeSet<Host>,
 }
 
 impl<'a> Entry<'a> {
@@ -118,7 +118,7 @@ impl<'a> Entry<'a> {
         if let Err(error @ (CertificateError::Invalid(..) | CertificateError::Omitted(..))) = &certificate {
             findings.add("InvalidCertificate", error.clone());
         }
-        let mut listed = OrdSet::new();
+        let mut listed = BTreeSet::new();
         for host in spec.hosts.iter().filter(|host| !builder.outposts.contains(*host)) {
             match builder.owners.of(host).map(|_| builder.owners.check(ingress.namespace(), host)) {
                 // A copy of a shared wildcard certificate still serves the hosts of this Ingress.
@@ -129,7 +129,7 @@ impl<'a> Entry<'a> {
         }
         let certificate = certificate.ok();
         let leaf = certificate.as_ref().and_then(|it| CertificateDer::from_pem_slice(&it.chain).ok());
-        Self { spec, certificate, leaf, listed, served: OrdSet::new() }
+        Self { spec, certificate, leaf, listed, served: BTreeSet::new() }
     }
 
     fn want(&self, builder: &mut Builder<'_>, ingress: &Ingress<'_>, cert_manager: bool) {

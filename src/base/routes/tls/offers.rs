@@ -1,8 +1,7 @@
 //! Chooses the setting of each slot: that of the oldest object.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 
 use super::{Setting, Slot};
 use crate::incremental::tally::Tally;
@@ -22,9 +21,9 @@ pub(crate) struct Offered {
 /// The offers of all objects, and without an object those of the leader.
 #[derive(Default)]
 pub(crate) struct Offers {
-    all: OrdMap<(Slot, Option<Id>), Setting>,
+    all: BTreeMap<(Slot, Option<Id>), Setting>,
     /// With their settings in the table.
-    stale: OrdMap<Slot, Option<Setting>>,
+    stale: BTreeMap<Slot, Option<Setting>>,
     ports: Tally<u16>,
     has_other_ports: bool,
     of_leader: Vec<(Slot, Setting)>,
@@ -41,7 +40,7 @@ impl Offers {
     pub(crate) fn flush(
         &mut self,
         objects: &Objects,
-        changed: &OrdSet<Origin>,
+        changed: &BTreeSet<Origin>,
         self_signed: &mut SelfSigned,
         changes: &mut Changes,
         apply: &mut dyn FnMut(Change),

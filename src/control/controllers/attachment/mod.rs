@@ -5,7 +5,7 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,6 @@ use coracle_apimachinery::client::resource::{
     CSI_DRIVERS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, VOLUME_ATTACHMENTS,
 };
 use coracle_apimachinery::client::{Api, Informer, Key, Object, PatchKind};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::conditions::is_true;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::volume::{CSI_PREFIX, attachment_name, claim_names, unique_name};
@@ -96,7 +95,7 @@ struct Wanted {
 }
 
 /// By the name of the VolumeAttachment.
-type WantedVolumes = OrdMap<String, Wanted>;
+type WantedVolumes = BTreeMap<String, Wanted>;
 
 impl Reconcile for Attachments {
     fn reconcile<'a>(&'a self, key: &'a Key) -> BoxFuture<'a, Result<Next, ReconcileError>> {
@@ -227,7 +226,7 @@ impl Attachments {
 
     /// Also passes the attachers' errors on to the pods.
     fn observe(&self, name: &str, node: Option<&Node>, wanted: &WantedVolumes) -> Observed {
-        let mut attachments = OrdMap::new();
+        let mut attachments = BTreeMap::new();
         // Attachments under other names than `attachment_name` gives are somebody else's.
         let is_ours = |name: &str| name.strip_prefix("csi-").is_some_and(|hash| hash.len() == 64);
         for object in self.attachments.read().on_node(name).filter(|object| is_ours(object.key.name())) {
@@ -264,11 +263,11 @@ impl Attachments {
         &self,
         key: &Key,
         node: &Node,
-        attached: &OrdSet<&str>,
+        attached: &BTreeSet<&str>,
         wanted: &WantedVolumes,
     ) -> Result<(), ReconcileError> {
         let listed = node.status.as_ref().and_then(|status| status.volumes_attached.as_deref()).unwrap_or_default();
-        let listed: OrdSet<&str> = listed.iter().map(|volume| volume.name.as_str()).gather();
+        let listed: BTreeSet<&str> = listed.iter().map(|volume| volume.name.as_str()).gather();
         if listed == *attached {
             return Ok(());
         }

@@ -1,8 +1,6 @@
 //! Which volumes are attached to a node, stay, and go. Maps are by the name of the VolumeAttachment.
 
-use std::collections::BTreeMap;
-
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// How far a VolumeAttachment is.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,14 +30,14 @@ pub struct Observed {
     pub wanted: BTreeMap<String, String>,
     /// `status.volumesInUse`
     pub in_use: BTreeMap<String, String>,
-    pub attachments: OrdMap<String, State>,
+    pub attachments: BTreeMap<String, State>,
 }
 
 /// What is to be done, in this order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Plan<'a> {
     /// `status.volumesAttached`, as unique names.
-    pub attached: OrdSet<&'a str>,
+    pub attached: BTreeSet<&'a str>,
     pub detach: Vec<&'a str>,
     pub attach: Vec<&'a str>,
     /// Unwanted and possibly mounted on a node that does not report.

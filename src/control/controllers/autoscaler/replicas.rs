@@ -1,6 +1,7 @@
 //! How many replicas a metric asks for.
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, PodCondition};
 
@@ -24,13 +25,13 @@ pub struct Sample {
 }
 
 /// Samples by name of the pod.
-pub type Samples = OrdMap<String, Sample>;
+pub type Samples = BTreeMap<String, Sample>;
 
 /// What pods should use on average.
 #[derive(Clone, Debug)]
 pub enum Target {
     /// A percentage of these requests, by name of the pod, in thousandths of the unit.
-    Utilization(i32, OrdMap<String, i64>),
+    Utilization(i32, BTreeMap<String, i64>),
     /// An amount, in thousandths of the unit.
     Average(i64),
 }
@@ -108,9 +109,9 @@ impl Target {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Groups {
     ready: i32,
-    unready: OrdSet<String>,
-    missing: OrdSet<String>,
-    ignored: OrdSet<String>,
+    unready: BTreeSet<String>,
+    missing: BTreeSet<String>,
+    ignored: BTreeSet<String>,
 }
 
 fn group(pods: &[Pod], samples: &Samples, is_cpu: bool, now: Timestamp) -> Groups {
@@ -248,7 +249,7 @@ pub fn from_shared_value(value: i64, target: i64, observed: i32, tolerance: Tole
 ///
 /// # Errors
 /// A container requests nothing; the text is for people.
-pub fn requests(pods: &[Pod], resource: &str, container: Option<&str>) -> Result<OrdMap<String, i64>, String> {
+pub fn requests(pods: &[Pod], resource: &str, container: Option<&str>) -> Result<BTreeMap<String, i64>, String> {
     pods.iter()
         .map(|pod| {
             let name = pod.metadata.name.clone().unwrap_or_default();

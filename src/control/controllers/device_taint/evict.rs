@@ -1,12 +1,11 @@
 //! Deletes the pods of a claim whose devices are tainted.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::PODS;
 use coracle_apimachinery::client::{Key, Object};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::device_claim;
 use coracle_controller_runtime::{EventType, Events, Next, Reconcile, ReconcileError};
 use futures::future::{BoxFuture, FutureExt};
@@ -24,7 +23,7 @@ pub(super) struct Evictions {
     shared: Arc<Shared>,
     events: Events,
     /// The claims that are tainted, each with the rules behind that.
-    planned: Mutex<HashMap<Key, OrdSet<Key>>>,
+    planned: Mutex<HashMap<Key, BTreeSet<Key>>>,
 }
 
 impl Reconcile for Evictions {

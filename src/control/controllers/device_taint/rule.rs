@@ -1,12 +1,12 @@
 //! The condition `EvictionInProgress` of a DeviceTaintRule. With the effect `None` it is a preview, made once for each spec.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Key;
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::DEVICE_TAINT_RULES;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::device_claim;
 use coracle_apimachinery::device_taint::selects;
 use coracle_apimachinery::ordering::Gather;
@@ -69,7 +69,7 @@ impl Reports {
     /// As if the effect were NoExecute.
     fn count(&self, key: &Key, mut rule: DeviceTaintRuleSpec) -> Result<Counts, serde_json::Error> {
         rule.taint.effect = NO_EXECUTE.to_owned();
-        let (mut allocated, mut pods) = (0, OrdSet::<Key>::new());
+        let (mut allocated, mut pods) = (0, BTreeSet::<Key>::new());
         let names = rule.device_selector.iter().flat_map(|one| [&one.driver, &one.pool, &one.device]).flatten();
         let mut claims = self.0.allocated_claims();
         names.for_each(|name| claims.retain(|claim| claim.mentions(name)));
@@ -81,7 +81,7 @@ impl Reports {
                 pods.extend(self.0.holders(&object.key, &claim).iter().map(|pod| pod.key.clone()));
             }
         }
-        let namespaces: OrdSet<&str> = pods.iter().map(Key::namespace).gather();
+        let namespaces: BTreeSet<&str> = pods.iter().map(Key::namespace).gather();
         let taints = self.0.taints.lock();
         let (published, evicted) = (taints.selected_by(&rule), taints.evicted_by(key));
         Ok(Counts { published, allocated, pods: pods.len(), namespaces: namespaces.len(), evicted })

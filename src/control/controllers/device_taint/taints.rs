@@ -1,8 +1,9 @@
 //! The NoExecute taints of ResourceSlices and the taints of DeviceTaintRules, and when they end an allocation.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_apimachinery::budget;
 use coracle_apimachinery::client::Key;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::device_taint::{selects, tolerates};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::resource::v1::{
@@ -49,9 +50,9 @@ struct Rule {
 /// The taints of all devices.
 #[derive(Default)]
 pub(super) struct Taints {
-    pools: OrdMap<PoolId, OrdMap<Key, SliceSpec>>,
-    pool_of_slice: OrdMap<Key, PoolId>,
-    rules: OrdMap<Key, Rule>,
+    pools: BTreeMap<PoolId, BTreeMap<Key, SliceSpec>>,
+    pool_of_slice: BTreeMap<Key, PoolId>,
+    rules: BTreeMap<Key, Rule>,
 }
 
 /// When the pods of a claim must go.
@@ -59,7 +60,7 @@ pub(super) struct Taints {
 pub(super) struct Eviction {
     pub due: Timestamp,
     /// Those that contribute a taint that is not tolerated for ever.
-    pub rules: OrdSet<Key>,
+    pub rules: BTreeSet<Key>,
 }
 
 impl Taints {
@@ -96,7 +97,7 @@ impl Taints {
         has_changed
     }
 
-    pub fn count_eviction(&mut self, rules: &OrdSet<Key>) {
+    pub fn count_eviction(&mut self, rules: &BTreeSet<Key>) {
         for key in rules {
             if let Some(rule) = self.rules.get_mut(key) {
                 rule.evicted += 1;
@@ -110,7 +111,7 @@ impl Taints {
 
     /// The number of published devices that a rule selects.
     pub fn selected_by(&self, rule: &DeviceTaintRuleSpec) -> usize {
-        let of_pool = |(id, pool): (&PoolId, &OrdMap<Key, SliceSpec>)| {
+        let of_pool = |(id, pool): (&PoolId, &BTreeMap<Key, SliceSpec>)| {
             current(pool)
                 .flat_map(|slice| &slice.devices)
                 .filter(|device| selects(rule, &id.0, &id.1, &device.name))
@@ -121,7 +122,7 @@ impl Taints {
 
     /// None if the devices have no NoExecute taint, or tolerate each for ever.
     pub fn eviction(&self, devices: &[DeviceRequestAllocationResult]) -> Option<Eviction> {
-        let (mut times, mut rules) = (OrdSet::<Timestamp>::new(), OrdSet::new());
+        let (mut times, mut rules) = (BTreeSet::<Timestamp>::new(), BTreeSet::new());
         for allocated in devices {
             budget::checkpoint();
             let pool = self.pools.get(&(allocated.driver.clone(), allocated.pool.clone()));
@@ -140,12 +141,12 @@ impl Taints {
     }
 }
 
-fn has_taints(pool: &OrdMap<Key, SliceSpec>) -> bool {
+fn has_taints(pool: &BTreeMap<Key, SliceSpec>) -> bool {
     pool.values().any(|slice| slice.is_tainted)
 }
 
 /// The slices of a pool's newest generation.
-fn current(pool: &OrdMap<Key, SliceSpec>) -> impl Iterator<Item = &SliceSpec> {
+fn current(pool: &BTreeMap<Key, SliceSpec>) -> impl Iterator<Item = &SliceSpec> {
     let newest = pool.values().map(|slice| slice.pool.generation).max();
     pool.values().filter(move |slice| Some(slice.pool.generation) == newest)
 }

@@ -1,13 +1,12 @@
 //! What a Service has behind it: its pods as endpoints. Shared by EndpointSlices and Endpoints.
 
 use std::cmp::Ordering;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::address::not_endpoint;
 use coracle_apimachinery::client::{Informer, Object, Subscription};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_controller_runtime::Queue;
 use serde::Deserialize;
 
@@ -115,7 +114,7 @@ impl std::ops::Deref for Ports {
 pub const MAX_PORTS: usize = 50_000;
 
 /// The numbers that a pod gives to named target ports, by name and protocol.
-type NamedPorts = OrdMap<(String, String), i32>;
+type NamedPorts = BTreeMap<(String, String), i32>;
 
 /// The different lists of ports of one Service.
 struct PortLists<'a> {

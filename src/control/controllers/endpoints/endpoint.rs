@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{ENDPOINTS, NODES, PODS, SERVICES};
 use coracle_apimachinery::client::{Api, Informer, Key, Object};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ingress_ports;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
@@ -60,7 +59,7 @@ struct EndpointsOfServices {
 
 /// The subsets of a Service's backends: one per set of ports.
 pub fn subsets(namespace: &str, spec: &ServiceSpec, backends: &[ServicePod]) -> (Vec<EndpointSubset>, bool) {
-    let mut groups: OrdMap<Ports, (Vec<EndpointAddress>, Vec<EndpointAddress>)> = OrdMap::new();
+    let mut groups: BTreeMap<Ports, (Vec<EndpointAddress>, Vec<EndpointAddress>)> = BTreeMap::new();
     let six = spec.ip_families.first().is_some_and(|family| family == "IPv6")
         || (spec.ip_families.is_empty() && spec.cluster_ip.contains(':'));
     let mut count = 0;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, NODES, PODS, SERVICES};
 use coracle_apimachinery::client::{Informer, Key, Object, Subscription};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
@@ -111,7 +110,7 @@ fn groups(
     family: &str,
     zone_of: &dyn Fn(&str) -> Option<String>,
 ) -> Vec<Group> {
-    let mut groups: OrdMap<Ports, Vec<Endpoint>> = OrdMap::new();
+    let mut groups: BTreeMap<Ports, Vec<Endpoint>> = BTreeMap::new();
     for backend in backends {
         let addresses: Vec<String> =
             backend.ips.iter().filter(|ip| ip.contains(':') == (family == "IPv6")).take(1).cloned().collect();

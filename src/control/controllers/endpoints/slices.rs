@@ -1,12 +1,12 @@
 //! EndpointSlices of one manager: which are to be made, changed and deleted for the endpoints that are wanted, and the
 //! writing of it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_apimachinery::budget;
 use coracle_apimachinery::client::resource::ENDPOINT_SLICES;
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Subscription};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_controller_runtime::Queue;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
@@ -108,7 +108,7 @@ pub struct Group {
 /// `skeleton` is an empty slice as a new one should begin.
 pub fn plan(skeleton: &EndpointSlice, groups: Vec<Group>, existing: Vec<EndpointSlice>) -> Changes {
     let mut changes = Changes::default();
-    let mut by_ports: OrdMap<OrdSet<String>, Vec<EndpointSlice>> = OrdMap::new();
+    let mut by_ports: BTreeMap<BTreeSet<String>, Vec<EndpointSlice>> = BTreeMap::new();
     for slice in existing {
         by_ports.entry(port_key(slice.ports.as_deref())).or_default().push(slice);
     }
@@ -138,7 +138,7 @@ fn length(slice: &EndpointSlice) -> usize {
 
 fn plan_group(skeleton: &EndpointSlice, group: Group, existing: Vec<EndpointSlice>, changes: &mut Changes) {
     let keeps_empty = group.endpoints.is_empty();
-    let mut wanted: OrdMap<String, Endpoint> =
+    let mut wanted: BTreeMap<String, Endpoint> =
         group.endpoints.into_iter().map(|endpoint| (endpoint_key(&endpoint), endpoint)).gather();
     let mut slices: Vec<(EndpointSlice, bool)> = Vec::new();
     for mut slice in existing {
@@ -218,7 +218,7 @@ fn endpoint_key(endpoint: &Endpoint) -> String {
     format!("{}/{uid}", endpoint.addresses.first().map_or("", String::as_str))
 }
 
-fn port_key(ports: Option<&[EndpointPort]>) -> OrdSet<String> {
+fn port_key(ports: Option<&[EndpointPort]>) -> BTreeSet<String> {
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     ports
         .unwrap_or_default()

@@ -1,11 +1,11 @@
 //! Removes the fenced pods of a node whose lease has expired. A later leader repeats all steps, after waiting again.
 //! A pod whose mark is refused keeps its place and its volumes, and the others go on.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{LEASES, NODES, PODS};
 use coracle_apimachinery::client::{ApiError, Object, PatchKind};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::failover::FENCE_EXPIRED;
 use coracle_controller_runtime::EventType;
 use futures::FutureExt;
@@ -64,8 +64,8 @@ impl Failover {
         node: &Object,
         pods: &[&Arc<Object>],
     ) -> Result<(), ApiError> {
-        let (mut released, mut kept) = (OrdMap::<String, &str>::new(), OrdSet::new());
-        let mut in_doubt = OrdSet::new();
+        let (mut released, mut kept) = (BTreeMap::<String, &str>::new(), BTreeSet::new());
+        let mut in_doubt = BTreeSet::new();
         for pod in inventory.pods_on(node.key.name()) {
             tokio::task::yield_now().await;
             let namespace = pod.key.namespace();

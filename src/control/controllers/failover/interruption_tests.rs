@@ -1,10 +1,10 @@
 //! Interrupts the failover of fenced pods at every request of the leader, with the real node lifecycle and taint eviction beside
 //! it. No pod is replaced while it may run, each runs somewhere in the end, and the node that returns is usable again.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::failover::{FENCE, FENCE_EXPIRED, FENCED_PODS, LEASE_NAMESPACE, RENEWAL_TIMEOUT, Sighting};
 use coracle_apimachinery::volume::unique_name;
 use coracle_controller_runtime::{Context, INFORMER_USER, Term};
@@ -48,9 +48,9 @@ struct World {
     lost_at: Instant,
     returned_at: Option<Instant>,
     /// The pods that the node has started again.
-    restarted: OrdSet<&'static str>,
+    restarted: BTreeSet<&'static str>,
     /// The pods whose replacement may have started, or whose volume may have been attached elsewhere.
-    replaced: OrdSet<&'static str>,
+    replaced: BTreeSet<&'static str>,
 }
 
 impl World {
@@ -62,13 +62,13 @@ impl World {
             refused: None,
             lost_at: Instant::now(),
             returned_at: None,
-            restarted: OrdSet::new(),
-            replaced: OrdSet::new(),
+            restarted: BTreeSet::new(),
+            replaced: BTreeSet::new(),
         };
         for name in PODS {
             world.add_pod(name);
         }
-        for (node, pods) in [(LOST, OrdSet::from(PODS)), (OTHER, OrdSet::new())] {
+        for (node, pods) in [(LOST, BTreeSet::from(PODS)), (OTHER, BTreeSet::new())] {
             world.report_ready(node, &pods);
             renew(&mut world.store, node, &pods);
         }
@@ -94,7 +94,7 @@ impl World {
         self.store.merge("pods", "shop", name, &json!({"metadata": metadata, "spec": spec, "status": status}));
     }
 
-    fn report_ready(&mut self, node: &str, pods: &OrdSet<&str>) {
+    fn report_ready(&mut self, node: &str, pods: &BTreeSet<&str>) {
         let volumes: Vec<String> = pods.iter().map(|pod| unique_name("d", pod)).collect();
         let status = json!({
             "conditions": [{"type": "Ready", "status": "True"}],
@@ -133,7 +133,7 @@ impl World {
     }
 
     fn advance(&mut self) {
-        renew(&mut self.store, OTHER, &OrdSet::new());
+        renew(&mut self.store, OTHER, &BTreeSet::new());
         if self.returned_at.is_some() {
             let restarted = self.restarted.clone();
             renew(&mut self.store, LOST, &restarted);
@@ -149,7 +149,7 @@ impl World {
     /// As `coracle_kubelet::fence` does, the node renews its lease, reads its pods, and ends those that are marked.
     fn bring_back(&mut self) {
         self.returned_at = Some(Instant::now());
-        renew(&mut self.store, LOST, &OrdSet::from(PODS));
+        renew(&mut self.store, LOST, &BTreeSet::from(PODS));
         for name in PODS {
             if self.store.get("pods", name).is_some_and(|pod| !is_marked(pod)) {
                 self.restarted.insert(name);
@@ -197,9 +197,9 @@ impl World {
     }
 
     fn verify_end(&self) {
-        let staying: OrdSet<&str> = match self.returns {
+        let staying: BTreeSet<&str> = match self.returns {
             Return::BeforeMark(first) => PODS.into_iter().skip_while(|pod| *pod != first).collect(),
-            Return::AfterMove | Return::BeforeDeletion => OrdSet::new(),
+            Return::AfterMove | Return::BeforeDeletion => BTreeSet::new(),
         };
         // The failure of one mark does not hold back the other, so an interruption can change their order.
         let is_expected = match self.returns {
@@ -224,7 +224,7 @@ fn is_marked(pod: &Value) -> bool {
 }
 
 /// The leader compares revisions, not times.
-fn renew(store: &mut Store, node: &str, pods: &OrdSet<&str>) {
+fn renew(store: &mut Store, node: &str, pods: &BTreeSet<&str>) {
     let promise = json!({"pods": pods, "watchdogSeconds": WATCHDOG.as_secs(), "renewTime": PAST}).to_string();
     let lease = json!({"metadata": {"annotations": {FENCED_PODS: promise}}, "spec": {"renewTime": PAST}});
     store.merge("leases", LEASE_NAMESPACE, node, &lease);
@@ -320,7 +320,7 @@ async fn refusing(methods: &'static [&'static str]) -> Arc<Mutex<World>> {
 async fn a_pod_that_cannot_be_marked_keeps_its_volume_and_holds_back_no_other() {
     let world = refusing(&["PUT", "PATCH"]).await;
     assert!(world.lock().has_moved(PODS[1]));
-    assert_eq!(world.lock().replaced, OrdSet::from([PODS[1]]));
+    assert_eq!(world.lock().replaced, BTreeSet::from([PODS[1]]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -333,14 +333,14 @@ async fn a_pod_that_cannot_be_deleted_holds_back_no_other() {
 async fn a_dead_machine_without_pods_becomes_not_ready_before_the_grace_period_ends() {
     let mut world = World::new(Trial::default(), Return::AfterMove);
     PODS.into_iter().for_each(|pod| world.store.remove("pods", pod));
-    renew(&mut world.store, LOST, &OrdSet::new());
+    renew(&mut world.store, LOST, &BTreeSet::new());
     let world = Arc::new(Mutex::new(world));
     tokio::spawn(lead(Trial::default(), world.clone()));
     let mut readiness = Vec::new();
     for _ in 0..5 {
         sleep(RENEWAL_INTERVAL).await;
         let mut world = world.lock();
-        renew(&mut world.store, OTHER, &OrdSet::new());
+        renew(&mut world.store, OTHER, &BTreeSet::new());
         readiness.push(world.is_ready());
     }
     // The failover is due after 15 seconds, and the grace period of the node lifecycle ends after 50.

@@ -1,13 +1,12 @@
 //! The objects that the rules of failover read, from the leader's caches or from a server's store.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{
     DEPLOYMENTS, LEASES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, REPLICA_SETS,
 };
 use coracle_apimachinery::client::{Informer, Key, Object, Resource};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::volume::{claim_names, unique_name};
 use coracle_scheduler::rehearsal::{self, Rehearsal};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec, Pod};
@@ -18,7 +17,7 @@ use crate::isolation;
 /// Objects of [`Inventory::resources`].
 #[derive(Default)]
 pub struct Inventory {
-    objects: HashMap<Resource, OrdMap<Key, Arc<Object>>>,
+    objects: HashMap<Resource, BTreeMap<Key, Arc<Object>>>,
     pods_by_node: HashMap<Box<str>, Vec<Arc<Object>>>,
 }
 
@@ -60,7 +59,7 @@ impl Inventory {
 
     /// In the order of their keys.
     pub(super) fn all(&self, resource: &Resource) -> impl Iterator<Item = &Arc<Object>> + use<'_> {
-        self.objects.get(resource).into_iter().flat_map(OrdMap::values)
+        self.objects.get(resource).into_iter().flat_map(BTreeMap::values)
     }
 
     pub(super) fn pods_on(&self, node: &str) -> &[Arc<Object>] {

@@ -1,10 +1,10 @@
 //! When silent nodes look like a fault of the network rather than dead machines, and which nodes can tell.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::NODES;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::failover::Sighting;
 use coracle_apimachinery::metered;
 use ipnet::IpNet;
@@ -54,7 +54,7 @@ fn subnet(node: &Node) -> Option<IpNet> {
 }
 
 impl Machines {
-    pub fn new(inventory: &Inventory, silent: &OrdSet<String>) -> Self {
+    pub fn new(inventory: &Inventory, silent: &BTreeSet<String>) -> Self {
         let machines = inventory.all(&NODES).map(|object| {
             // The silence of a node that cannot be decoded still counts for the brakes.
             let decoded = isolation::decode::<Node>(&NODES, object);

@@ -35,14 +35,13 @@ mod summary;
 mod tests;
 mod vantage;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{LEASES, NAMESPACES, NODES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::defaults::{self, WiderDefault};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::failover::{FencedPods, Handover, LEASE_NAMESPACE, PEERS_PATH, Sighting};
@@ -163,7 +162,7 @@ struct Round {
     standing: Standing,
     inventory: Arc<Inventory>,
     /// The nodes with an overdue lease.
-    silent: OrdSet<String>,
+    silent: BTreeSet<String>,
     machines: Option<Machines>,
     rehearsal: Option<Rehearsal>,
 }
@@ -284,7 +283,7 @@ impl Failover {
         machines::is_lost(sightings, delay, has_timed_out)
     }
 
-    fn machines(&self, inventory: &Inventory, silent: &OrdSet<String>) -> Machines {
+    fn machines(&self, inventory: &Inventory, silent: &BTreeSet<String>) -> Machines {
         let mut machines = Machines::new(inventory, silent);
         if let Some(server) = &self.server {
             machines.split_sites(|node, address| server.nat_address(node, address));

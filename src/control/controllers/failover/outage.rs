@@ -1,12 +1,12 @@
 //! What would stop if a machine died now, and when it would be back.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{NODES, PODS, REPLICA_SETS};
 use coracle_apimachinery::client::{Object, Resource};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::failover::{FencedPods, LEASE_NAMESPACE};
 use coracle_apimachinery::metered;
 use coracle_scheduler::rehearsal::{Departure, Obstacle, Rehearsal};
@@ -71,9 +71,9 @@ pub struct Forecast {
     inventory: Inventory,
     rehearsal: Rehearsal,
     machines: Option<Machines>,
-    hosts: OrdMap<String, Host>,
+    hosts: BTreeMap<String, Host>,
     /// The ready pods of each.
-    workloads: OrdMap<Workload, usize>,
+    workloads: BTreeMap<Workload, usize>,
 }
 
 #[derive(Default)]
@@ -179,7 +179,7 @@ impl Forecast {
         let machines = self.machines.get_or_insert_with(|| Machines::new(&self.inventory, &Default::default()));
         let is_braked = machines.is_braked(name);
         let delays = if machines.is_metered(name) { delays.for_metered_node() } else { delays };
-        let mut affected: OrdMap<&Workload, Affected> = OrdMap::new();
+        let mut affected: BTreeMap<&Workload, Affected> = BTreeMap::new();
         for (pod, mobility) in pods {
             let Some(key) = &pod.workload else { continue };
             let obstacle = obstacles.get(&pod.uid).cloned().or_else(|| self.rehearsal.pinned(&pod.uid));

@@ -89,7 +89,7 @@ fn the_brake_of_a_site_waits_for_its_last_lease_if_that_is_metered() {
     let status = json!({"addresses": [{"type": "InternalIP", "address": "10.0.0.3"}]});
     let node = json!({"metadata": {"annotations": {metered::ANNOTATION: "true"}}, "status": status});
     add(&mut inventory, &NODES, "n2", node);
-    assert!(!Machines::new(&inventory, &OrdSet::new()).awaits_metered_leases("n0"));
+    assert!(!Machines::new(&inventory, &BTreeSet::new()).awaits_metered_leases("n0"));
     assert!(Machines::new(&inventory, &["n1".to_owned()].into()).awaits_metered_leases("n0"));
 }
 
@@ -97,7 +97,7 @@ fn the_brake_of_a_site_waits_for_its_last_lease_if_that_is_metered() {
 fn a_metered_node_does_not_delay_the_failover_of_others() {
     let mut inventory = nodes(&["10.0.0.1", "10.0.0.2"]);
     add(&mut inventory, &NODES, "n2", json!({"metadata": {"annotations": {metered::ANNOTATION: "true"}}}));
-    assert_eq!(Machines::new(&inventory, &OrdSet::new()).observers("n0"), ["n1"]);
+    assert_eq!(Machines::new(&inventory, &BTreeSet::new()).observers("n0"), ["n1"]);
     assert_eq!(Machines::new(&inventory, &["n1".to_owned()].into()).observers("n0"), ["n2"]);
 }
 

@@ -33,6 +33,7 @@ mod repeats;
 mod script;
 mod volume;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,7 +41,6 @@ use coracle_apimachinery::client::resource::{
     NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES,
 };
 use coracle_apimachinery::client::{Api, Informer, JSON, Key, Object};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::conditions;
 use coracle_controller_runtime::{
     Controller, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self, enqueue_self_for,
@@ -136,9 +136,9 @@ struct Provisioner {
     creation: tokio::sync::Mutex<()>,
     repeats: repeats::Repeats,
     /// The volume and the node of each existing claim that this term has requested a copy for.
-    copies: parking_lot::Mutex<OrdMap<Key, (String, String)>>,
+    copies: parking_lot::Mutex<BTreeMap<Key, (String, String)>>,
     /// By the key of their volume.
-    last_claims: parking_lot::Mutex<OrdMap<Key, keeping::LastClaim>>,
+    last_claims: parking_lot::Mutex<BTreeMap<Key, keeping::LastClaim>>,
 }
 
 struct Claims(Arc<Provisioner>);

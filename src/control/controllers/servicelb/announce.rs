@@ -4,13 +4,13 @@
 //! changes, and a node that died is known within two seconds. While no server leads, nodes go on with what they announce; one that
 //! was cut off gives an address up when it receives another node's announcement of it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, NODES, SERVICES};
 use coracle_apimachinery::client::{Backoff, Informer, Key, Subscription};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::load_balancer::{AddressPool, Announcements};
 use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::{EventType, Events, Term};
@@ -41,7 +41,7 @@ pub trait Announcers: Send + Sync {
     fn announce<'a>(
         &'a self,
         node: &'a str,
-        addresses: Option<&'a OrdSet<IpAddr>>,
+        addresses: Option<&'a BTreeSet<IpAddr>>,
     ) -> BoxFuture<'a, Option<Announcements>>;
 
     /// Changes when a node comes or goes.
@@ -53,7 +53,7 @@ pub trait Announcers: Send + Sync {
 struct Address {
     service: Key,
     /// The nodes with endpoints, if no other may answer.
-    only: Option<OrdSet<String>>,
+    only: Option<BTreeSet<String>>,
 }
 
 impl Address {
@@ -132,8 +132,8 @@ impl Worker {
     }
 
     /// The addresses that are to be announced, and the nodes that may.
-    fn observe(&self) -> (OrdMap<IpAddr, Address>, OrdSet<String>) {
-        let mut wanted = OrdMap::new();
+    fn observe(&self) -> (BTreeMap<IpAddr, Address>, BTreeSet<String>) {
+        let mut wanted = BTreeMap::new();
         let (services, _) = candidates(&self.services, &self.nodes);
         let slices = by_service(&self.slices);
         for (object, service) in services.iter().filter(|(_, service)| is_load_balancer(service)) {
@@ -148,7 +148,7 @@ impl Worker {
     }
 
     /// Says on Services which node answers for them now.
-    fn record(&self, before: &Holders, now: &Holders, wanted: &OrdMap<IpAddr, Address>) {
+    fn record(&self, before: &Holders, now: &Holders, wanted: &BTreeMap<IpAddr, Address>) {
         for (ip, node) in now.iter().filter(|(ip, node)| before.get(*ip) != Some(*node)) {
             tracing::info!(%ip, node, "announcing a load balancer address");
             let service = wanted.get(ip).and_then(|address| self.services.get(&address.service));
@@ -161,18 +161,18 @@ impl Worker {
 }
 
 /// Which node announces an address.
-type Holders = OrdMap<IpAddr, String>;
+type Holders = BTreeMap<IpAddr, String>;
 
 /// What is known in this term of leadership.
 #[derive(Debug, Default)]
 struct State {
     holders: Holders,
     /// What nodes announce, as they said last. Those who announce nothing are not here.
-    announced: OrdMap<String, OrdSet<IpAddr>>,
+    announced: BTreeMap<String, BTreeSet<IpAddr>>,
     /// Polls in a row that a node did not answer, and when the last one was.
-    silent: OrdMap<String, (u32, Instant)>,
+    silent: BTreeMap<String, (u32, Instant)>,
     /// Addresses on whose network segment some node is: only such nodes can announce them.
-    near: OrdSet<IpAddr>,
+    near: BTreeSet<IpAddr>,
 }
 
 impl State {
@@ -180,8 +180,8 @@ impl State {
     async fn step(
         &mut self,
         announcers: &dyn Announcers,
-        wanted: &OrdMap<IpAddr, Address>,
-        ready: &OrdSet<String>,
+        wanted: &BTreeMap<IpAddr, Address>,
+        ready: &BTreeSet<String>,
     ) -> bool {
         let keeps = |ip: &IpAddr, node: &str| wanted.get(ip).is_some_and(|address| address.allows(node));
         self.holders.retain(|ip, node| ready.contains(&*node) && keeps(ip, node));
@@ -193,13 +193,13 @@ impl State {
             let reports = self.survey(announcers, wanted, ready).await;
             place(wanted, &reports, &self.near, &mut self.holders);
         }
-        let mut sets: OrdMap<String, OrdSet<IpAddr>> =
-            self.announced.keys().map(|node| (node.clone(), OrdSet::new())).gather();
+        let mut sets: BTreeMap<String, BTreeSet<IpAddr>> =
+            self.announced.keys().map(|node| (node.clone(), BTreeSet::new())).gather();
         for (ip, node) in &self.holders {
             sets.entry(node.clone()).or_default().insert(*ip);
         }
         // Whoever loses an address is notified before another node announces it.
-        let loses = |(node, set): &(String, OrdSet<IpAddr>)| {
+        let loses = |(node, set): &(String, BTreeSet<IpAddr>)| {
             self.announced.get(node).is_some_and(|announced| !announced.is_subset(set))
         };
         let (losers, others): (Vec<_>, Vec<_>) = sets.into_iter().partition(loses);
@@ -211,9 +211,9 @@ impl State {
     async fn survey(
         &mut self,
         announcers: &dyn Announcers,
-        wanted: &OrdMap<IpAddr, Address>,
-        ready: &OrdSet<String>,
-    ) -> OrdMap<String, Announcements> {
+        wanted: &BTreeMap<IpAddr, Address>,
+        ready: &BTreeSet<String>,
+    ) -> BTreeMap<String, Announcements> {
         let is_lost = |node: &&String| {
             self.silent
                 .get(*node)
@@ -221,7 +221,7 @@ impl State {
         };
         let polled: Vec<&String> = ready.iter().filter(|node| !is_lost(node)).collect();
         let answers = join_all(polled.iter().map(|node| poll(announcers, node, None))).await;
-        let mut reports = OrdMap::new();
+        let mut reports = BTreeMap::new();
         for (node, answer) in polled.into_iter().zip(answers) {
             let Some(report) = answer else {
                 self.miss(node);
@@ -238,7 +238,7 @@ impl State {
     }
 
     /// Has nodes announce these addresses and no others. False when one of them does not.
-    async fn order(&mut self, announcers: &dyn Announcers, sets: Vec<(String, OrdSet<IpAddr>)>) -> bool {
+    async fn order(&mut self, announcers: &dyn Announcers, sets: Vec<(String, BTreeSet<IpAddr>)>) -> bool {
         let answers = join_all(sets.iter().map(|(node, set)| poll(announcers, node, Some(set)))).await;
         let mut all = true;
         for ((node, set), answer) in sets.into_iter().zip(answers) {
@@ -274,7 +274,7 @@ impl State {
     }
 }
 
-async fn poll(announcers: &dyn Announcers, node: &str, addresses: Option<&OrdSet<IpAddr>>) -> Option<Announcements> {
+async fn poll(announcers: &dyn Announcers, node: &str, addresses: Option<&BTreeSet<IpAddr>>) -> Option<Announcements> {
     tokio::time::timeout(POLL_TIMEOUT, announcers.announce(node, addresses)).await.ok().flatten()
 }
 
@@ -286,9 +286,9 @@ fn is_near(report: &Announcements, ip: IpAddr) -> bool {
 /// Finds a node for each address that has none: one in the address's network, else, where there is none, any with that family;
 /// of these who announces the address already, else who has the fewest.
 fn place(
-    wanted: &OrdMap<IpAddr, Address>,
-    reports: &OrdMap<String, Announcements>,
-    near: &OrdSet<IpAddr>,
+    wanted: &BTreeMap<IpAddr, Address>,
+    reports: &BTreeMap<String, Announcements>,
+    near: &BTreeSet<IpAddr>,
     holders: &mut Holders,
 ) {
     for (ip, address) in wanted {
@@ -315,7 +315,7 @@ mod tests {
     /// Nodes by name: what they announce, and whether they answer.
     #[derive(Default)]
     struct Nodes {
-        nodes: Mutex<OrdMap<String, (Announcements, bool)>>,
+        nodes: Mutex<BTreeMap<String, (Announcements, bool)>>,
         changes: watch::Sender<u64>,
     }
 
@@ -323,7 +323,7 @@ mod tests {
         fn announce<'a>(
             &'a self,
             node: &'a str,
-            addresses: Option<&'a OrdSet<IpAddr>>,
+            addresses: Option<&'a BTreeSet<IpAddr>>,
         ) -> BoxFuture<'a, Option<Announcements>> {
             let mut nodes = self.nodes.lock();
             let Some((report, true)) = nodes.get_mut(node) else { return std::future::pending().boxed() };
@@ -333,7 +333,7 @@ mod tests {
             let answer = report.clone();
             let alive = nodes.values().filter(|(_, alive)| *alive);
             let all: Vec<IpAddr> = alive.flat_map(|(report, _)| report.addresses.iter().copied()).collect();
-            assert_eq!(all.len(), all.iter().collect::<OrdSet<_>>().len(), "two nodes announce one address");
+            assert_eq!(all.len(), all.iter().collect::<BTreeSet<_>>().len(), "two nodes announce one address");
             std::future::ready(Some(answer)).boxed()
         }
 
@@ -357,7 +357,7 @@ mod tests {
         }
     }
 
-    fn wanted(all: &[(&str, Option<&[&str]>)]) -> OrdMap<IpAddr, Address> {
+    fn wanted(all: &[(&str, Option<&[&str]>)]) -> BTreeMap<IpAddr, Address> {
         let address = |only: &Option<&[&str]>| Address {
             service: Key::new("n", "s"),
             only: only.map(|only| only.iter().map(|node| (*node).to_owned()).collect()),
@@ -365,7 +365,7 @@ mod tests {
         all.iter().map(|(ip, only)| (ip.parse().unwrap(), address(only))).collect()
     }
 
-    fn names(all: &[&str]) -> OrdSet<String> {
+    fn names(all: &[&str]) -> BTreeSet<String> {
         all.iter().map(|name| (*name).to_owned()).collect()
     }
 
@@ -373,7 +373,7 @@ mod tests {
     async fn settle(
         state: &mut State,
         nodes: &Nodes,
-        wanted: &OrdMap<IpAddr, Address>,
+        wanted: &BTreeMap<IpAddr, Address>,
         ready: &[&str],
     ) -> (String, Duration) {
         let begin = Instant::now();

@@ -1,11 +1,11 @@
 //! Records the Services that have a port when routes first need it, and removes each when it gives the port up.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{NODES, SERVICES};
 use coracle_apimachinery::client::{Api, Informer, Key, Object, PatchKind};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ingress_ports::{HOLDERS_ANNOTATION, Holder, NAMESPACE, PortHolders, SERVICE};
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term};
@@ -49,10 +49,10 @@ pub(super) fn tcp_ports(service: &Service) -> impl Iterator<Item = u16> {
 /// Builds the next record from one Service at a time.
 struct Tally<'a> {
     stored: &'a PortHolders,
-    node_addresses: OrdSet<IpAddr>,
+    node_addresses: BTreeSet<IpAddr>,
     uses_nodes: bool,
     /// Has an entry for each port of the routes.
-    next: OrdMap<u16, Vec<Holder>>,
+    next: BTreeMap<u16, Vec<Holder>>,
 }
 
 impl Tally<'_> {
@@ -101,12 +101,12 @@ struct Holders {
 impl Holders {
     async fn sync(&self) -> Result<Next, ReconcileError> {
         let Some((own, stored)) = stored(&self.services) else { return Ok(Next::Done) };
-        let next: OrdMap<_, _> = tcp_ports(&own).map(|port| (port, Vec::new())).gather();
+        let next: BTreeMap<_, _> = tcp_ports(&own).map(|port| (port, Vec::new())).gather();
         if next == stored.0 {
             return Ok(Next::Done);
         }
         let has_same_ports = next.keys().eq(stored.0.keys());
-        let node_addresses = if has_same_ports { OrdSet::new() } else { addresses_of_all(&self.nodes) };
+        let node_addresses = if has_same_ports { BTreeSet::new() } else { addresses_of_all(&self.nodes) };
         let is_exposed =
             |object: &&Arc<Object>| object.mentions("\"LoadBalancer\"") || object.mentions("\"externalIPs\"");
         let mut exposed: Vec<Arc<Object>> = self.services.read().iter().filter(is_exposed).cloned().collect();
@@ -176,8 +176,8 @@ mod tests {
         let mut stored = PortHolders::default();
         stored.0.insert(80, vec![holder("bad"), holder("gone")]);
         let next = [(80, Vec::new()), (443, Vec::new())].into();
-        let mut tally = Tally { stored: &stored, node_addresses: OrdSet::new(), uses_nodes: true, next };
+        let mut tally = Tally { stored: &stored, node_addresses: BTreeSet::new(), uses_nodes: true, next };
         tally.keep("bad");
-        assert_eq!(tally.next, OrdMap::from([(80, vec![holder("bad")]), (443, Vec::new())]));
+        assert_eq!(tally.next, BTreeMap::from([(80, vec![holder("bad")]), (443, Vec::new())]));
     }
 }

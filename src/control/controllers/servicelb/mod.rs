@@ -15,14 +15,13 @@ mod nodes;
 mod pool;
 
 use std::cell::LazyCell;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{CUSTOM_RESOURCE_DEFINITIONS, ENDPOINT_SLICES, NODES, SERVICES};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Subscription};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::failover::is_presumed_serving;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::load_balancer::{AddressPool, METALLB_DEFINITION, OWN_PROVIDER};
@@ -163,9 +162,9 @@ fn addresses(node: &Node, kind: &str) -> Vec<IpAddr> {
 }
 
 /// The internal and external addresses of all nodes. A node that cannot be decoded still has its addresses.
-fn addresses_of_all(nodes: &Informer) -> OrdSet<IpAddr> {
+fn addresses_of_all(nodes: &Informer) -> BTreeSet<IpAddr> {
     let nodes: Vec<Arc<Object>> = nodes.read().iter().cloned().collect();
-    let mut all = OrdSet::new();
+    let mut all = BTreeSet::new();
     for node in &nodes {
         let node: Value = node.decode().unwrap_or_default();
         for entry in items(&node["status"]["addresses"]) {
@@ -188,7 +187,7 @@ fn is_load_balancer(service: &Service) -> bool {
 }
 
 /// Protocols and numbers.
-type Ports = OrdSet<(Option<String>, i32)>;
+type Ports = BTreeSet<(Option<String>, i32)>;
 
 fn ports(service: &Service) -> Ports {
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
@@ -211,7 +210,7 @@ pub(crate) fn is_in_cloud(node: &Object) -> bool {
 
 /// Services that have a load balancer or had one, unless another controller serves them. Also the addresses of those
 /// that cannot be decoded, which no other Service may get.
-fn candidates(services: &Informer, nodes: &Informer) -> (Vec<(Arc<Object>, Service)>, OrdSet<IpAddr>) {
+fn candidates(services: &Informer, nodes: &Informer) -> (Vec<(Arc<Object>, Service)>, BTreeSet<IpAddr>) {
     // Most Services have none: they are not decoded.
     let mentions = |object: &&Arc<Object>| object.mentions_any(&["\"LoadBalancer\"", "\"ingress\""]);
     let found: Vec<Arc<Object>> = services.read().iter().filter(mentions).cloned().collect();
@@ -220,7 +219,7 @@ fn candidates(services: &Informer, nodes: &Informer) -> (Vec<(Arc<Object>, Servi
     // Services that were exported from k3s have the finalizer too.
     let has_cloud = LazyCell::new(|| nodes.read().iter().any(|node| is_in_cloud(node)));
     let mut ours = Vec::new();
-    let mut reserved = OrdSet::new();
+    let mut reserved = BTreeSet::new();
     for object in found {
         let Ok(service) = isolation::decode::<Service>(&SERVICES, &object) else {
             let service: Value = object.decode().unwrap_or_default();
@@ -251,12 +250,12 @@ fn by_service(slices: &Informer) -> Slices {
 }
 
 /// With `externalTrafficPolicy: Local` the nodes with ready endpoints, as no other may answer.
-fn only_nodes(slices: &Slices, object: &Object, service: &Service) -> Option<OrdSet<String>> {
+fn only_nodes(slices: &Slices, object: &Object, service: &Service) -> Option<BTreeSet<String>> {
     if service.spec.as_ref().and_then(|spec| spec.external_traffic_policy.as_deref()) != Some("Local") {
         return None;
     }
     let own = slices.get(&format!("{}/{}", object.key.namespace(), object.key.name())).into_iter().flatten();
-    let mut nodes = OrdSet::new();
+    let mut nodes = BTreeSet::new();
     for slice in own {
         let Ok(slice) = isolation::decode::<EndpointSlice>(&ENDPOINT_SLICES, slice) else { continue };
         let ready = |ready: Option<bool>| ready.unwrap_or(true);
@@ -282,7 +281,7 @@ impl ServiceLb {
     }
 
     /// A pending write may still be denied, so the addresses that it gives up are `reserved`.
-    fn assume_pending(&self, services: &mut [(Arc<Object>, Service)], reserved: &mut OrdSet<IpAddr>) {
+    fn assume_pending(&self, services: &mut [(Arc<Object>, Service)], reserved: &mut BTreeSet<IpAddr>) {
         let mut pending = self.pending.lock();
         pending.retain(|key, _| self.writer.is_postponed(key));
         for (object, service) in services {
@@ -328,7 +327,7 @@ impl ServiceLb {
                 other => result = result.and(other),
             }
         }
-        let alive: OrdSet<&str> = balanced.iter().map(|(object, _)| &*object.uid).gather();
+        let alive: BTreeSet<&str> = balanced.iter().map(|(object, _)| &*object.uid).gather();
         self.refused.lock().retain(|uid, _| alive.contains(&**uid));
         self.written.lock().retain(|uid, _| alive.contains(&**uid));
         result
@@ -342,7 +341,7 @@ impl ServiceLb {
     fn assign(
         &self,
         services: &[(Arc<Object>, Service)],
-        mut reserved: OrdSet<IpAddr>,
+        mut reserved: BTreeSet<IpAddr>,
     ) -> Vec<Result<Vec<IpAddr>, String>> {
         let nodes: Vec<Arc<Object>> = self.nodes.read().iter().cloned().collect();
         let api_port = match &self.source {
@@ -484,7 +483,7 @@ mod tests {
         }
         let (readable, reserved) = candidates(&services, &nodes);
         assert_eq!(Vec::from_iter(readable.iter().map(|(object, _)| object.key.name())), ["timeless"]);
-        assert_eq!(reserved, OrdSet::from([IpAddr::from([192, 0, 2, 1])]));
+        assert_eq!(reserved, BTreeSet::from([IpAddr::from([192, 0, 2, 1])]));
     }
 
     #[tokio::test]
@@ -494,7 +493,7 @@ mod tests {
             "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}});
         crate::testing::cache(&api, &NODES, "bad", node);
         let nodes = api.informers().of(&NODES);
-        assert_eq!(addresses_of_all(&nodes), OrdSet::from([IpAddr::from([192, 0, 2, 1])]));
+        assert_eq!(addresses_of_all(&nodes), BTreeSet::from([IpAddr::from([192, 0, 2, 1])]));
         assert!(is_in_cloud(&nodes.get(&Key::new("", "bad")).unwrap()));
     }
 }

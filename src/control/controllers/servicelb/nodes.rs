@@ -6,12 +6,11 @@
 //!
 //! A port of a node belongs to one Service, the one that has it, else the oldest that asks for it. Ports that lead to the machine itself are never given away.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use coracle_apimachinery::client::Object;
 use coracle_apimachinery::client::resource::NODES;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ingress_ports::{PortHolders, REPORT_ANNOTATION};
 use coracle_apimachinery::load_balancer::MACHINE_TCP_PORTS;
 use k8s_openapi::api::core::v1::{Node, Service};
@@ -44,7 +43,7 @@ pub(super) struct Request {
     families: (bool, bool),
     ports: Vec<(String, i32)>,
     /// The nodes with ready endpoints, if no other may answer.
-    only: Option<OrdSet<String>>,
+    only: Option<BTreeSet<String>>,
     /// One of its ports that the ingress proxy had first.
     proxy_port: Option<u16>,
 }
@@ -92,7 +91,7 @@ fn place<'a>(
     let fits = |node: &&Candidate| {
         !restricted || node.enabled && service.pool.as_ref().is_none_or(|pool| node.pools.contains(pool))
     };
-    let (mut addresses, mut conflict, mut eligible) = (OrdSet::new(), None, 0);
+    let (mut addresses, mut conflict, mut eligible) = (BTreeSet::new(), None, 0);
     for node in nodes.iter().filter(fits) {
         eligible += 1;
         if let Some(port) = service.proxy_port.filter(|_| node.has_proxy) {
@@ -151,7 +150,12 @@ fn pool_of(key: &str, value: &str) -> Option<String> {
 
 impl Request {
     /// `only`: the nodes with ready endpoints, if no other may answer.
-    pub(super) fn of(object: &Object, service: &Service, only: Option<OrdSet<String>>, holders: &PortHolders) -> Self {
+    pub(super) fn of(
+        object: &Object,
+        service: &Service,
+        only: Option<BTreeSet<String>>,
+        holders: &PortHolders,
+    ) -> Self {
         let is_refused = |port: &u16| !holders.admits(*port, object.key.namespace(), &object.uid, None);
         let spec = service.spec.clone().unwrap_or_default();
         let has = |family: &str| spec.ip_families.iter().flatten().any(|own| own == family);

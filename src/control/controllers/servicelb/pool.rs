@@ -1,8 +1,8 @@
 //! Addresses of `--loadbalancer-pool`. What a Service has is recorded in its status and nowhere else.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::load_balancer::AddressPool;
 use k8s_openapi::api::core::v1::Service;
 
@@ -27,7 +27,7 @@ pub(super) struct Request {
 }
 
 /// Who has which address.
-type Owners<'a> = OrdMap<IpAddr, &'a str>;
+type Owners<'a> = BTreeMap<IpAddr, &'a str>;
 
 impl Request {
     pub(super) fn of(name: String, service: &Service) -> Self {
@@ -89,7 +89,7 @@ fn asked<'a>(texts: impl Iterator<Item = &'a str>, families: [bool; 2]) -> Resul
 /// The addresses of each Service, or why it has none. Services come oldest first. Addresses of `nodes` are never given away.
 pub(super) fn assign(
     pool: &AddressPool,
-    nodes: &OrdSet<IpAddr>,
+    nodes: &BTreeSet<IpAddr>,
     services: &[Request],
 ) -> Vec<Result<Vec<IpAddr>, String>> {
     let mut owners = Owners::new();
@@ -105,7 +105,7 @@ pub(super) fn assign(
 
 fn place<'a>(
     pool: &AddressPool,
-    nodes: &OrdSet<IpAddr>,
+    nodes: &BTreeSet<IpAddr>,
     service: &'a Request,
     owners: &mut Owners<'a>,
 ) -> Result<Vec<IpAddr>, String> {
@@ -141,7 +141,7 @@ fn place<'a>(
 }
 
 /// An address that was asked for.
-fn available(ip: IpAddr, pool: &AddressPool, nodes: &OrdSet<IpAddr>, owners: &Owners<'_>) -> Result<IpAddr, String> {
+fn available(ip: IpAddr, pool: &AddressPool, nodes: &BTreeSet<IpAddr>, owners: &Owners<'_>) -> Result<IpAddr, String> {
     if !pool.contains(ip) {
         return Err(format!("it requests {ip}, which is not in --loadbalancer-pool {pool}"));
     }
@@ -167,7 +167,7 @@ mod tests {
     }
 
     fn assigned(pool: &str, services: &[Request]) -> Vec<String> {
-        let nodes = OrdSet::from(["192.0.2.1".parse().unwrap()]);
+        let nodes = BTreeSet::from(["192.0.2.1".parse().unwrap()]);
         let text = |result: Result<Vec<IpAddr>, String>| match result {
             Ok(addresses) => addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "),
             Err(reason) => reason,

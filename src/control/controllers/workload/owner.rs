@@ -139,9 +139,7 @@ mod tests {
     fn orphans_are_adopted_strays_released_and_others_left_alone() {
         let owner = object(&REPLICA_SETS, json!({"metadata": {"name": "r", "namespace": "n", "uid": "me"}}));
         let selector = Selector::of_map(
-            &[("a".to_owned(), "1".to_owned())]
-                .into_iter()
-                .collect::<coracle_apimachinery::collections::OrdMap<_, _>>(),
+            &[("a".to_owned(), "1".to_owned())].into_iter().collect::<std::collections::BTreeMap<_, _>>(),
         );
         let pod = |label: &str, controller: Option<&str>, deleting: bool| {
             let owners = controller.map(|uid| json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": uid, "controller": true}]));

@@ -1,10 +1,10 @@
 //! One attempt to obtain a certificate. Each step can be repeated, so the next leader continues where this one was interrupted.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_apimachinery::client::ApiError;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_controller_runtime::EventType;
 use coracle_routes::challenges;
 use instant_acme::{Account, ChallengeType, Order, OrderStatus};
@@ -212,7 +212,7 @@ impl Issuer<'_> {
         let (client, name) = (self.context.client, challenges::config_map());
         let stored = records::read(client, &CONFIG_MAPS, &name).await?;
         records::set_data(client, &CONFIG_MAPS, &name, stored.as_ref(), Some(tokens.clone().into())).await?;
-        let (begin, mut states) = (Instant::now(), OrdMap::<String, Token>::new());
+        let (begin, mut states) = (Instant::now(), BTreeMap::<String, Token>::new());
         loop {
             let proxies = self.context.view.borrow().proxies.clone();
             let mut missing = proxies.clone();

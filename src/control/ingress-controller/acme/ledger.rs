@@ -1,7 +1,8 @@
 //! What the next leader must know about orders: those in progress, those that failed, and how many were placed.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use coracle_apimachinery::clock;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::{Gather, Order};
 use serde::{Deserialize, Serialize};
 
@@ -68,7 +69,7 @@ pub(super) struct Ledger {
     /// The CA that the rest is about.
     pub directory: String,
     /// By the Secret's `namespace/name`. A key without a slash is an account, whose wait applies to all its orders.
-    pub entries: OrdMap<String, Entry>,
+    pub entries: BTreeMap<String, Entry>,
     /// Oldest first.
     pub placed: Vec<Placed>,
     /// The last certificate that each Secret received, oldest first. Only these count as renewals: a Secret's own annotations are
@@ -190,7 +191,7 @@ impl Ledger {
     /// Drops what no longer has an effect, and keeps the record within its bounds.
     pub(super) fn prune(&mut self, now: i64, is_wanted: &dyn Fn(&str) -> bool) {
         let recent = self.placed.iter().filter(|order| order.at + ORDER_RETENTION > now);
-        let recent: OrdSet<&String> = recent.map(|order| &order.names).gather();
+        let recent: BTreeSet<&String> = recent.map(|order| &order.names).gather();
         self.entries.retain(|key, entry| {
             let is_in_progress = entry.order.is_some() && recent.contains(&entry.names);
             is_wanted(key) || is_in_progress || (entry.wait.is_imposed && entry.wait.until > now)
@@ -212,7 +213,7 @@ fn namespace(key: &str) -> &str {
 
 /// Whether each item is among the `max` that stay. The namespaces with the most items lose their first ones.
 fn fair_selection(namespaces: &[&str], max: usize) -> Vec<bool> {
-    let (mut counts, mut ranked) = (OrdMap::<&str, usize>::new(), Vec::new());
+    let (mut counts, mut ranked) = (BTreeMap::<&str, usize>::new(), Vec::new());
     for (at, namespace) in namespaces.iter().enumerate().rev() {
         let count = counts.entry(namespace).or_default();
         *count += 1;

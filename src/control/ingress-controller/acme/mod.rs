@@ -27,6 +27,7 @@ mod subsets;
 mod transport;
 pub(crate) mod zones;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,7 +35,6 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
 use coracle_apimachinery::client::{ApiError, Backoff, Client};
 use coracle_apimachinery::clock;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::time::from_epoch;
@@ -75,7 +75,7 @@ pub(crate) struct Need {
     /// The wanted hosts that a subset leaves out.
     pub omitted: Vec<String>,
     /// All namespaces that may order it. Only the Secret of a resolver has several.
-    pub users: OrdSet<String>,
+    pub users: BTreeSet<String>,
 }
 
 impl Need {
@@ -127,7 +127,7 @@ pub(crate) struct Context<'a> {
     pub client: &'a Client,
     pub events: &'a Events,
     pub view: watch::Receiver<View>,
-    pub obstacles: watch::Sender<OrdMap<Name, Obstacle>>,
+    pub obstacles: watch::Sender<BTreeMap<Name, Obstacle>>,
 }
 
 /// The CA's renewal window for one certificate, and when to request it again.
@@ -162,11 +162,11 @@ struct Issuer<'a> {
     /// Waits after faults. The CA does not count those, so they are not stored.
     faults: Ledger,
     /// By the digest of the certificate.
-    renewal_info: OrdMap<String, RenewalInfo>,
+    renewal_info: BTreeMap<String, RenewalInfo>,
     /// By Secret. No order is placed for these.
-    replaced: OrdMap<Name, Replacement>,
+    replaced: BTreeMap<Name, Replacement>,
     /// By namespace, since the last time that nothing was due.
-    last_attempts: OrdMap<String, Instant>,
+    last_attempts: BTreeMap<String, Instant>,
 }
 
 /// Runs until it is dropped.
@@ -197,9 +197,9 @@ impl<'a> Issuer<'a> {
             ledger: Ledger::default(),
             stored: Value::Null,
             faults: Ledger::default(),
-            renewal_info: OrdMap::new(),
-            replaced: OrdMap::new(),
-            last_attempts: OrdMap::new(),
+            renewal_info: BTreeMap::new(),
+            replaced: BTreeMap::new(),
+            last_attempts: BTreeMap::new(),
         }
     }
 
@@ -216,7 +216,7 @@ impl<'a> Issuer<'a> {
             self.save().await?;
         }
         self.verify_replaced().await?;
-        let (mut obstacles, mut queue) = (OrdMap::new(), Vec::new());
+        let (mut obstacles, mut queue) = (BTreeMap::new(), Vec::new());
         for need in view.needs.iter().filter(|need| !self.replaced.contains_key(&need.secret)) {
             let due = self.due(need);
             let wait = if due <= now() { self.wait(need) } else { None };
@@ -270,12 +270,12 @@ impl<'a> Issuer<'a> {
     }
 
     fn forget_unneeded(&mut self, needs: &[Need]) {
-        let keys: OrdSet<String> = needs.iter().flat_map(|need| [need.key(), need.account().0]).gather();
+        let keys: BTreeSet<String> = needs.iter().flat_map(|need| [need.key(), need.account().0]).gather();
         let is_wanted = |key: &str| key.is_empty() || keys.contains(key);
         self.ledger.forget_future(clock::timestamp().as_second());
         self.ledger.prune(now(), &is_wanted);
         self.faults.entries.retain(|key, _| is_wanted(key));
-        let digests: OrdSet<&String> = needs.iter().filter_map(|need| Some(&need.current.as_ref()?.digest)).gather();
+        let digests: BTreeSet<&String> = needs.iter().filter_map(|need| Some(&need.current.as_ref()?.digest)).gather();
         self.renewal_info.retain(|digest, _| digests.contains(digest));
         self.replaced.retain(|name, replacement| {
             let old = replacement.previous.as_ref();

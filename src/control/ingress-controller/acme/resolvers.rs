@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
 use coracle_apimachinery::client::{ApiError, Client, Target};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::duration;
 use coracle_apimachinery::json::{items, text, text_at};
 use coracle_apimachinery::ordering::Order;
@@ -38,7 +37,7 @@ const MAX_DELAY: Duration = Duration::from_secs(600);
 const MAX_UNUSED: usize = 200;
 
 /// The settings by the name of the resolver. Those of the flags have the empty name, and stand in for a resolver that is not defined.
-pub(crate) type Issuers = OrdMap<String, Arc<AcmeSettings>>;
+pub(crate) type Issuers = BTreeMap<String, Arc<AcmeSettings>>;
 
 /// A resolver as the chart's values define it. The default stands for the flags.
 #[derive(Clone, Default, PartialEq)]

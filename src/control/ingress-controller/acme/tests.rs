@@ -39,7 +39,7 @@ fn need(current: Option<Issued>) -> Need {
         settings,
         depth: 0,
         omitted: Vec::new(),
-        users: OrdSet::new(),
+        users: BTreeSet::new(),
         hosts: vec!["a.test".into()],
         current,
         about: <_>::default(),

@@ -2,11 +2,10 @@
 //! one claim for all containers of the pod.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::Key;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::device_claim::{CLASS_RESOURCE_PREFIX, EXTENDED_ANNOTATION, MAX_DEVICES};
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::resource::is_extended;
@@ -115,12 +114,12 @@ pub fn placeholder_of(key: &Key, claim: &ResourceClaim) -> Option<Key> {
 }
 
 /// The class for each of a pod's resources that has one.
-pub(super) struct Providers(OrdMap<Box<str>, Box<str>>);
+pub(super) struct Providers(BTreeMap<Box<str>, Box<str>>);
 
 impl Providers {
     pub(super) fn new(inventory: &Inventory, pod: &PodInfo) -> Providers {
         let wanted = demands(pod).iter().filter(|_| kubernetes::serves(SINCE));
-        let resources: OrdSet<&str> = wanted.map(|demand| &*demand.resource).gather();
+        let resources: BTreeSet<&str> = wanted.map(|demand| &*demand.resource).gather();
         let classes = resources
             .into_iter()
             .filter_map(|name| Some((Box::<str>::from(name), Box::<str>::from(inventory.provider(name)?))));

@@ -1,11 +1,10 @@
 //! Claims, classes, slices and taint rules, and which devices are taken, those of bindings under way among them.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::Key;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::device_claim::{CLASS_RESOURCE_PREFIX, FINALIZER, allocation, devices};
 use coracle_apimachinery::device_taint::{selects, tolerates};
 use coracle_apimachinery::ordering::Order;
@@ -54,7 +53,7 @@ struct Usage {
 struct Shares {
     count: i64,
     /// By capacity, in units of 10⁻⁹.
-    consumed: OrdMap<String, i128>,
+    consumed: BTreeMap<String, i128>,
 }
 
 impl Usage {
@@ -87,7 +86,7 @@ pub struct Inventory {
     classes: HashMap<Box<str>, Class>,
     claims: HashMap<Key, Claim>,
     /// The claims for extended resources, by [`extended::placeholder_of`].
-    extended_claims: HashMap<Key, OrdSet<Key>>,
+    extended_claims: HashMap<Key, BTreeSet<Key>>,
     slices: Slices,
     pools: HashMap<String, Pool>,
     /// By the name of their node; slices of several nodes are under the empty name.

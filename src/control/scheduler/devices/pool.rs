@@ -1,16 +1,15 @@
 //! The slices of one pool taken together: whether they can be used, and the counters that their devices share (KEP-4815).
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::quantity::Quantity;
 use coracle_cel::{Budget, Failure};
 
 use super::slice::Slice;
 
 /// Slices by name.
-pub type Slices = OrdMap<Box<str>, Arc<Slice>>;
+pub type Slices = BTreeMap<Box<str>, Arc<Slice>>;
 
 /// Devices are allocated only from pools that are complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

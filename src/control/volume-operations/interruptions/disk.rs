@@ -1,6 +1,7 @@
 //! The folders and workspaces of a node, as `coracle_volumes::workspace` serves them.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use coracle_volume_types::{Action, Blank, FailureKind, LEASE, Place, Reply, Request, Staged, Survey};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -39,8 +40,8 @@ pub struct Workspace {
 
 #[derive(Clone, Default)]
 pub struct Disk {
-    pub folders: OrdMap<String, Folder>,
-    pub workspaces: OrdMap<String, Workspace>,
+    pub folders: BTreeMap<String, Folder>,
+    pub workspaces: BTreeMap<String, Workspace>,
     /// The paths that a running pod uses.
     pub mounted: Vec<String>,
     /// What each volume has beyond the bytes that its backup adds.

@@ -17,10 +17,10 @@ mod neighbours;
 mod snapshots;
 mod world;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_interruptions::{Trial, interrupt_everywhere};
 use coracle_volume_types::LEASE;
 use parking_lot::Mutex;
@@ -92,7 +92,7 @@ impl Scenario {
         world.require(world.store.all("jobs").is_empty(), "a Job is left");
         world.require(world.disks.values().all(|disk| disk.workspaces.is_empty()), "a workspace is kept open");
         let lineage = if matches!(self.order, Order::Restore(_)) { Lineage::Earlier } else { Lineage::Present };
-        let mut recorded = OrdSet::new();
+        let mut recorded = BTreeSet::new();
         for name in CLAIMS {
             let volume = world.volume(name);
             recorded.insert((volume.site.node.clone(), in_base(name)));
@@ -105,7 +105,7 @@ impl Scenario {
                 _ => world.verify_replaced(&volume, lineage),
             }
         }
-        let mut folders = OrdSet::new();
+        let mut folders = BTreeSet::new();
         for (node, disk) in &world.disks {
             folders.extend(disk.folders.keys().map(|path| (node.clone(), path.clone())));
         }

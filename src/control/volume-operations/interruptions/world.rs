@@ -1,8 +1,7 @@
 //! A cluster of two nodes. Its one pod writes to two claims after every request, and starts as soon as it can.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
 use coracle_interruptions::{Call, Rejection, Served, Store, Trial};
 use coracle_volume_types::{ASIDE_PREFIX, READ, Reply, WORK, WRITE};
@@ -25,10 +24,10 @@ const PAST: &str = "2026-01-01T00:00:00Z";
 #[derive(Clone, Default)]
 pub struct World {
     pub store: Store,
-    pub disks: OrdMap<String, Disk>,
+    pub disks: BTreeMap<String, Disk>,
     pub snapshots: Snapshots,
     /// How often the pod has written to each lineage. A copy with fewer writes is outdated.
-    pub writes: OrdMap<Lineage, u64>,
+    pub writes: BTreeMap<Lineage, u64>,
     pub trial: Trial,
     /// A request to a node, or a Job, never ends if it contains this text.
     pub stalled: Option<&'static str>,
@@ -208,7 +207,7 @@ impl World {
     }
 
     fn start_pod(&mut self) -> Option<String> {
-        let mut nodes = OrdSet::new();
+        let mut nodes = BTreeSet::new();
         for volume in self.store.all(VOLUMES) {
             let annotations = &volume["metadata"]["annotations"];
             if annotations[HELD_BY].is_string() {

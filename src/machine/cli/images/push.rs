@@ -1,10 +1,10 @@
 //! `coracle images push`, and the report on the workloads that run another digest of a pushed tag.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::error_chain::explain;
 use coracle_push::engine::SudoUser;
 use coracle_push::nodes;
@@ -105,7 +105,7 @@ fn remedy(workload: &Workload, target: &Target) -> String {
 
 /// It does not matter whether a tag has moved, since an earlier push may have left pods outdated.
 async fn restart(remote: &Remote, pushed: &[Pushed]) -> anyhow::Result<ExitCode> {
-    let mut outdated = OrdSet::new();
+    let mut outdated = BTreeSet::new();
     for image in pushed.iter().filter(|image| image.name.tag.is_some()) {
         let found = workloads::outdated(remote, image).await;
         outdated.extend(found.context("the image was pushed, but --restart cannot list the pods")?);

@@ -1,11 +1,11 @@
 //! `coracle node add`: checks all machines, and then installs one after the other.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::CommandFactory;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::error_chain::explain;
 use coracle_auth::expiring_secret;
 use coracle_common::join::{Login, Token};
@@ -53,7 +53,7 @@ pub fn run(instance: &Instance, args: &AddArgs) -> anyhow::Result<()> {
     // Without a quorum, no machine needs to be contacted.
     addition.cluster()?;
     let mut binaries = Binaries::new(instance, &args.connection);
-    let mut names = OrdSet::new();
+    let mut names = BTreeSet::new();
     let mut candidates = Vec::new();
     let mut failures = Vec::new();
     for host in &args.hosts {
@@ -106,7 +106,7 @@ impl<'a> Addition<'a> {
     }
 
     /// `names` are those of the machines that were checked before.
-    fn check(&self, mut connection: Connection, names: &mut OrdSet<String>) -> anyhow::Result<Candidate> {
+    fn check(&self, mut connection: Connection, names: &mut BTreeSet<String>) -> anyhow::Result<Candidate> {
         connection.report("checking the machine");
         let machine = self.inspect(&mut connection)?;
         if let Some(warning) = clock_warning(machine.time.saturating_sub(jiff::Timestamp::now().as_second())) {

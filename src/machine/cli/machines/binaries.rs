@@ -1,11 +1,11 @@
 //! The binary for a machine: this one, or the same version for another architecture from the signed release.
 
-use coracle_apimachinery::collections::Entry;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fs::File;
 use std::io::{self, Seek};
 
 use anyhow::{Context, bail, ensure};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::release::stamp;
 use coracle_node::upgrade::binaries::{copy_verified, measure};
 use coracle_node::upgrade::release::Binary;
@@ -19,12 +19,12 @@ use crate::cli::upgrade::source::Source;
 pub struct Binaries<'a> {
     instance: &'a Instance,
     args: &'a ConnectionArgs,
-    fetched: OrdMap<&'static str, (Binary, File)>,
+    fetched: BTreeMap<&'static str, (Binary, File)>,
 }
 
 impl<'a> Binaries<'a> {
     pub fn new(instance: &'a Instance, args: &'a ConnectionArgs) -> Self {
-        Self { instance, args, fetched: OrdMap::new() }
+        Self { instance, args, fetched: BTreeMap::new() }
     }
 
     /// The digest and the content for a machine whose `uname -m` is `processor`.

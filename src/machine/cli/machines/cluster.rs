@@ -1,12 +1,12 @@
 //! The cluster's view of its machines, and whether a machine is the one that the cluster knows by its name.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use coracle_apimachinery::client::resource::NODES;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::json;
 use coracle_apimachinery::selector::Labels;
 use coracle_auth::node_claims;
@@ -30,7 +30,7 @@ pub const SERVER_CA: &str = "server/tls/server-ca.crt";
 pub struct Cluster {
     pub authorities: Vec<CaHash>,
     pub members: Vec<MemberView>,
-    pub nodes: OrdMap<String, NodeSummary>,
+    pub nodes: BTreeMap<String, NodeSummary>,
 }
 
 #[derive(Default)]
@@ -44,7 +44,7 @@ pub struct NodeSummary {
 
 impl Cluster {
     pub fn read(client: &Client, data_dir: &Path) -> anyhow::Result<Self> {
-        let mut nodes = OrdMap::new();
+        let mut nodes = BTreeMap::new();
         client.scan(&NODES.collection(""), &mut |bytes| {
             let node: Node = json::from_slice(bytes)?;
             let status = node.status.unwrap_or_default();
@@ -82,7 +82,7 @@ impl Cluster {
             }
         }
         addresses.append(&mut external);
-        let mut seen = OrdSet::new();
+        let mut seen = BTreeSet::new();
         addresses.retain(|address| seen.insert(address.clone()));
         addresses
     }

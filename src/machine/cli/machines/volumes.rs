@@ -1,10 +1,10 @@
 //! The data that the removal of a node would erase.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::ensure;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::json;
 use coracle_apimachinery::selector::{self, Labels};
 use coracle_controllers::local_path::Site;
@@ -22,11 +22,11 @@ use crate::cli::client::Client;
 /// The uids of the claims that are deleted with the node's pods. They are kept between checks, because a volume briefly outlasts
 /// its claim.
 #[derive(Default)]
-pub struct EphemeralClaims(OrdSet<String>);
+pub struct EphemeralClaims(BTreeSet<String>);
 
 impl EphemeralClaims {
     fn update(&mut self, client: &Client, node: &str) -> anyhow::Result<()> {
-        let mut pods = OrdSet::new();
+        let mut pods = BTreeSet::new();
         client.scan(&drain::pods_path(node), &mut |bytes| {
             let pod: Pod = json::from_slice(bytes)?;
             pods.extend(pod.metadata.uid);
@@ -39,7 +39,7 @@ impl EphemeralClaims {
     }
 
     /// `pods` are the uids of the node's pods. A claim that has no owner, or has gained another one, outlasts them.
-    fn observe(&mut self, claim: PersistentVolumeClaim, pods: &OrdSet<String>) {
+    fn observe(&mut self, claim: PersistentVolumeClaim, pods: &BTreeSet<String>) {
         let Some(uid) = claim.metadata.uid else { return };
         let owners = claim.metadata.owner_references.unwrap_or_default();
         if owners.is_empty() || owners.iter().any(|owner| owner.kind != "Pod") {
@@ -64,7 +64,7 @@ struct Obstacles {
     volumes: Vec<String>,
     former_copies: Vec<String>,
     /// The names of the directories of ephemeral volumes and former copies.
-    expendable_folders: OrdSet<String>,
+    expendable_folders: BTreeSet<String>,
 }
 
 impl Obstacles {
@@ -220,7 +220,7 @@ mod tests {
             for (kind, uid) in owners {
                 let owner = serde_json::json!({"apiVersion": "v1", "kind": kind, "name": "o", "uid": uid});
                 let claim = serde_json::json!({"metadata": {"uid": "claim", "ownerReferences": [owner]}});
-                ephemeral.observe(serde_json::from_value(claim).unwrap(), &OrdSet::from(["here".to_owned()]));
+                ephemeral.observe(serde_json::from_value(claim).unwrap(), &BTreeSet::from(["here".to_owned()]));
             }
             let mut volume = pinned(HOST, "a1");
             volume.spec.as_mut().unwrap().persistent_volume_reclaim_policy = Some(policy.to_owned());

@@ -1,11 +1,11 @@
 //! From the arguments to a confirmed request. Nothing here changes the machine or the cluster.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::child;
 use coracle_common::join::JoinToken;
@@ -186,11 +186,11 @@ pub async fn revert(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Opt
         return Ok(None);
     }
     check_without(journal, args).await?;
-    let accepted_storage = OrdSet::from_iter(args.accept_stale_storage.iter().cloned());
+    let accepted_storage = BTreeSet::from_iter(args.accept_stale_storage.iter().cloned());
     if args.without.contains(&journal.offer.first) || Box::pin(first_runs_stray_k3s(journal)).await {
         storage::verify_without_first(journal, &accepted_storage)?;
     }
-    let mut confirmed = (!args.yes).then(OrdSet::new);
+    let mut confirmed = (!args.yes).then(BTreeSet::new);
     if journal.has_started() && journal.step <= Step::GatherRevert {
         let client = coracle_client(journal);
         if machines::probe(&client).await == Serving::Api(Distribution::Coracle) {
@@ -252,7 +252,7 @@ async fn check_without(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<
 }
 
 /// Returns [`Progress::confirmed`].
-async fn confirm_changes(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Option<OrdSet<String>>> {
+async fn confirm_changes(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Option<BTreeSet<String>>> {
     let changes = lost_changes(journal).await.inspect(|changes| print_lines(changes));
     match &changes {
         Ok(changes) if changes.needs_confirmation() => terminal::consent(args.yes, "The marked changes will be lost.")?,

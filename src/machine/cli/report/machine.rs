@@ -204,7 +204,7 @@ fn process(data_dir: &Path, sink: &Sink) -> anyhow::Result<()> {
 
 /// Two levels, which name no file in a volume.
 fn sizes(data_dir: &Path, sink: &Sink) -> anyhow::Result<()> {
-    let children = |folder: &Path| -> std::io::Result<coracle_apimachinery::collections::OrdSet<PathBuf>> {
+    let children = |folder: &Path| -> std::io::Result<std::collections::BTreeSet<PathBuf>> {
         Ok(fs::read_dir(folder)?.flatten().take(MAX_ENTRIES).map(|entry| entry.path()).collect())
     };
     for top in children(data_dir).with_context(|| data_dir.display().to_string())? {

@@ -1,10 +1,10 @@
 //! Removes secrets from free text: the values that are known to be secret, and all that [`redact`] finds.
 
+use std::collections::BTreeSet;
 use std::ops::{Bound, Range};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::redact;
 use coracle_common::findings::Reference;
 use serde_json::Value;
@@ -24,13 +24,13 @@ const BUCKETS: usize = 1 << 16;
 /// The secret values of a machine and its cluster.
 pub(super) struct Scrubber {
     /// By a hash of their first bytes, so that the time for a text does not grow with their number.
-    known: Vec<OrdSet<Vec<u8>>>,
+    known: Vec<BTreeSet<Vec<u8>>>,
     size: usize,
 }
 
 impl Default for Scrubber {
     fn default() -> Self {
-        Self { known: vec![OrdSet::new(); BUCKETS], size: 0 }
+        Self { known: vec![BTreeSet::new(); BUCKETS], size: 0 }
     }
 }
 

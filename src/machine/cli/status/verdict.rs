@@ -1,8 +1,8 @@
 //! The first lines of `coracle status`: the verdict, problems, advice, and what is neither known to be healthy nor broken.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::findings::{Code, Finding, Reference};
 use coracle_diagnosis::{Report, Unchecked};
 use serde::Serialize;
@@ -62,7 +62,7 @@ impl Verdict {
             let meaning = "not ready yet, with no known fault, as during a start or a rollout";
             rest.push(format!("Pending  {}: {meaning}", named(&self.pending)));
         }
-        let mut subjects: OrdMap<&str, Vec<&str>> = OrdMap::new();
+        let mut subjects: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for Unchecked { subject, reason, .. } in &self.unchecked {
             subjects.entry(reason).or_default().push(subject);
         }

@@ -1,8 +1,8 @@
 //! Removal of the data folder, which may be a link to another disk or hold such links.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_volumes::deleted::DeletedVolumes;
 use coracle_volumes::record::{self, Record};
 
@@ -75,7 +75,7 @@ impl Data {
     pub fn volumes(&self, trusts_records: bool) -> Vec<String> {
         let foreign = ForeignMounts::inside(&self.real);
         let goes = |path: &PathBuf| self.includes(path) && !foreign.cover(path) && !path.is_symlink();
-        let mut volumes = OrdSet::new();
+        let mut volumes = BTreeSet::new();
         for entry in self.storage.iter().filter(|base| goes(base)).flat_map(|base| entries(base)).filter(goes) {
             // Each deleted volume counts by itself, so that another one is noticed.
             let folders = if entry.ends_with(DELETED) { entries(&entry).collect() } else { vec![entry] };
@@ -96,7 +96,7 @@ impl Data {
         let parents = PARENTS_OF_LINKS.iter().map(|name| real.join(name)).chain(self.storage.iter().cloned());
         let movable = parents.filter(|it| it.starts_with(real) && is_reachable(it)).flat_map(|it| entries(&it));
         let links = movable.filter(|path| self.includes(path) && is_reachable(path) && path.is_symlink());
-        let mut left: OrdSet<PathBuf> = links.chain(elsewhere).flat_map(|path| path.canonicalize()).collect();
+        let mut left: BTreeSet<PathBuf> = links.chain(elsewhere).flat_map(|path| path.canonicalize()).collect();
         left.extend(self.storage.iter().chain(&self.other_volumes).cloned());
         // A data directory such as /opt may have a `bin` with other programs.
         kubectl_files(real).filter(is_reachable).for_each(|file| remove(&file, errors));

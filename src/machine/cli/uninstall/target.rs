@@ -1,9 +1,7 @@
 //! Which instance `coracle uninstall` removes: the one that a server with the same flags, environment and configuration would run.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-
-use coracle_apimachinery::collections::OrdSet;
 
 use crate::configuration;
 
@@ -145,7 +143,7 @@ impl Layout<'_> {
     /// A configuration file cannot be read: a guess could delete another instance.
     pub fn target(&self, selection: Selection) -> anyhow::Result<Target> {
         let units = self.units();
-        let mut installed: OrdSet<_> = units.iter().map(|unit| self.data_dir_of(unit)).collect::<Result<_, _>>()?;
+        let mut installed: BTreeSet<_> = units.iter().map(|unit| self.data_dir_of(unit)).collect::<Result<_, _>>()?;
         if installed.is_empty() {
             installed.insert(self.configured(None)?);
         }

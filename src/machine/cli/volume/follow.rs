@@ -167,7 +167,7 @@ impl Session {
         if !is_list {
             eprintln!("Operation {name} continues if this command ends; `coracle volume cancel {name}` stops it.");
         }
-        let mut printed = coracle_apimachinery::collections::OrdSet::new();
+        let mut printed = std::collections::BTreeSet::new();
         loop {
             std::thread::sleep((begun.elapsed() / 100).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1));
             let map = match unless(404, self.client.send(Method::GET, &CONFIG_MAPS.object(NAMESPACE, name), &())) {

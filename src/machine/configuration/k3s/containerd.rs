@@ -1,8 +1,8 @@
 //! containerd's configuration as flags of the built-in runtime. A name in a row is the end of a key, or with `.*` one of its tables.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_runtime::oci::Handlers;
 use coracle_schema::text::{self, Error};
 
@@ -64,7 +64,7 @@ fn of_k3s(data_dir: &Path) -> Option<&'static Path> {
 }
 
 /// The values of all files by key, each with whether it is conditional.
-type Merged = OrdMap<String, (Value, bool)>;
+type Merged = BTreeMap<String, (Value, bool)>;
 
 /// The settings in `paths`, with the values that our flags take.
 ///

@@ -1,8 +1,8 @@
 //! A `KubeletConfiguration` as flags of the kubelet, so that one table decides about both.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_auth::component_config::duration;
 use coracle_schema::text::{self, Error};
 use coracle_schema::yaml::{self, Content, Entry, Node};
@@ -42,7 +42,7 @@ pub struct Field {
 #[derive(Debug, Default)]
 pub struct Merged {
     /// Each field by its flag, with the last file that names it. A default of k3s has no file.
-    by_flag: OrdMap<String, (Entry, Option<PathBuf>)>,
+    by_flag: BTreeMap<String, (Entry, Option<PathBuf>)>,
 }
 
 impl Merged {
@@ -105,7 +105,7 @@ impl Merged {
 /// A mapping is merged key by key, where null removes a key. Any other value replaces the earlier one.
 fn patched(earlier: Option<Node>, patch: &Node) -> Node {
     let Content::Mapping(changes) = &patch.content else { return patch.clone() };
-    let mut by_key = OrdMap::new();
+    let mut by_key = BTreeMap::new();
     if let Some(Content::Mapping(entries)) = earlier.map(|node| node.content) {
         by_key.extend(entries.into_iter().map(|entry| (entry.key.clone(), entry)));
     }

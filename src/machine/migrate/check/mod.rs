@@ -22,9 +22,9 @@ mod validation;
 mod webhooks;
 mod workloads;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::json::{items, text, text_at};
 use coracle_store::StoreError;
 use serde_json::Value;
@@ -48,11 +48,11 @@ pub enum CheckError {
 pub struct Options {
     pub routes: coracle_routes::Options,
     /// Components, by k3s's names.
-    pub disabled: OrdSet<String>,
+    pub disabled: BTreeSet<String>,
     /// The data directories of k3s on all machines.
-    pub data_dirs: OrdSet<PathBuf>,
+    pub data_dirs: BTreeSet<PathBuf>,
     /// The nodes whose settings reserve memory.
-    pub nodes_with_reserves: OrdSet<String>,
+    pub nodes_with_reserves: BTreeSet<String>,
     pub allowed_drivers: Vec<String>,
     /// From the files of this machine, if it is a server.
     pub network: Option<K3sNetwork>,
@@ -82,7 +82,7 @@ pub async fn objects(source: &Source, options: &Options, report: &mut Report) ->
     let mut webhooks = webhooks::Webhooks::default();
     let mut policies = policies::Policies::default();
     let (mut reader, mut counts) =
-        (Box::pin(Reader::new(source, &options.disabled)).await?, OrdMap::<String, usize>::new());
+        (Box::pin(Reader::new(source, &options.disabled)).await?, BTreeMap::<String, usize>::new());
     let mut storage = crate::storage::State::default();
     while let Some(Converted { resource, object, .. }) = Box::pin(reader.next()).await? {
         if validator.check(&object, report)? {

@@ -1,6 +1,7 @@
 //! Whether the pods still fit their nodes, and what fails while only some machines have moved.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::conditions::is_true_json;
 use coracle_apimachinery::json::{items, text, text_at};
 use coracle_apimachinery::quantity::Quantity;
@@ -19,7 +20,7 @@ const EVICTION_MEMORY: i64 = 100 << 20;
 pub(super) struct Nodes {
     nodes: Vec<Node>,
     /// Bytes of memory, by node.
-    requests: OrdMap<String, i64>,
+    requests: BTreeMap<String, i64>,
     has_policies: bool,
 }
 

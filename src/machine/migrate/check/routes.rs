@@ -1,8 +1,8 @@
 //! Compiles the routes as the built-in proxy will.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::names;
@@ -89,12 +89,12 @@ impl Routes {
     }
 
     /// Reports the Ingresses that only one of Traefik and the proxy selects. Moves those of the proxy out of `served`.
-    fn check_classes(&self, served: &mut OrdSet<Origin>, report: &mut Report) -> OrdSet<Origin> {
+    fn check_classes(&self, served: &mut BTreeSet<Origin>, report: &mut Report) -> BTreeSet<Origin> {
         let classes = || self.objects.all(Kind::IngressClass).map(|(_, class)| class);
         let loses_classless = classes()
             .any(|class| class["metadata"]["annotations"][DEFAULT_CLASS_ANNOTATION] == "true")
             && !classes().any(|class| text(&class["spec"], "controller").starts_with("traefik.io/"));
-        let mut dormant = OrdSet::new();
+        let mut dormant = BTreeSet::new();
         for (name, ingress) in self.objects.all(Kind::Ingress) {
             let origin = Origin { kind: Kind::Ingress, name: name.clone() };
             match (class_of(ingress), served.contains(&origin)) {
@@ -118,7 +118,7 @@ impl Routes {
     /// Reports the ports of Services that lead to Traefik's pods, but to no entry point of the proxy.
     fn check_services(&self, report: &mut Report) {
         for service in services::leading(&self.objects) {
-            let served: OrdMap<_, _> = services::targets(&self.objects, service).into_iter().collect();
+            let served: BTreeMap<_, _> = services::targets(&self.objects, service).into_iter().collect();
             for port in items(&service["spec"]["ports"]).filter(|port| !served.contains_key(text(port, "name"))) {
                 report.differs(
                     "traefik-backend",
@@ -131,7 +131,7 @@ impl Routes {
     }
 
     /// The annotations of an Ingress that Traefik does not read.
-    fn foreign_annotations(&self, origin: &Origin) -> OrdSet<&str> {
+    fn foreign_annotations(&self, origin: &Origin) -> BTreeSet<&str> {
         let ingress = self.objects.get(origin.kind, &origin.name).filter(|_| origin.kind == Kind::Ingress);
         let all = ingress.and_then(|it| it["metadata"]["annotations"].as_object()).into_iter().flatten();
         let is_foreign =
@@ -143,9 +143,9 @@ impl Routes {
         self.check_services(report);
         let compiled = coracle_routes::compile(&self.objects, &options.routes);
         let is_route = |kind: Kind| kind.is_ingress() || kind.names().1.ends_with("Route");
-        let mut intact: OrdSet<_> = compiled.reports.keys().filter(|it| is_route(it.kind)).cloned().collect();
+        let mut intact: BTreeSet<_> = compiled.reports.keys().filter(|it| is_route(it.kind)).cloned().collect();
         let dormant = self.check_classes(&mut intact, report);
-        let mut foreign: OrdMap<_, _> = intact.iter().map(|it| (it.clone(), self.foreign_annotations(it))).collect();
+        let mut foreign: BTreeMap<_, _> = intact.iter().map(|it| (it.clone(), self.foreign_annotations(it))).collect();
         let balancer = if options.disabled.contains("servicelb") { Balancer::External } else { Balancer::Nodes };
         for (origin, reason, finding) in coracle_ingress_controller::notices::preview(&self.objects, compiled, balancer)
         {

@@ -173,7 +173,7 @@ fn what_depends_on_k3s_is_reported_once_for_each_workload() {
 #[test]
 fn the_unsupported_volume_sources_are_those_of_the_field_table() {
     let rows = include_str!("../../../../tests/fields.txt").lines().filter(|row| row.contains(" unsupported "));
-    let listed: OrdSet<_> = rows.filter_map(|row| row.strip_prefix("Volume.")?.split(' ').next()).collect();
+    let listed: BTreeSet<_> = rows.filter_map(|row| row.strip_prefix("Volume.")?.split(' ').next()).collect();
     assert_eq!(listed, workloads::UNSUPPORTED_SOURCES.split(' ').collect());
 }
 

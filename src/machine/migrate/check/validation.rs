@@ -1,10 +1,10 @@
 //! The API server's validation and limits, without admission: webhooks and policies have admitted these objects already.
 
+use std::collections::BTreeMap;
 use std::future::ready;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::json::{text, text_at};
 use coracle_apimachinery::quantity::Quantity;
@@ -37,7 +37,7 @@ pub(super) struct Validator {
     server: ApiServer,
     writer: Writer,
     /// By namespace.
-    footprints: OrdMap<String, Weight>,
+    footprints: BTreeMap<String, Weight>,
     scale: Scale,
     total: u64,
     /// The memory of the smallest server. The check may run on any other machine.
@@ -80,7 +80,7 @@ impl Validator {
         Ok(Validator {
             server,
             writer,
-            footprints: OrdMap::new(),
+            footprints: BTreeMap::new(),
             scale: Scale::default(),
             total: 0,
             server_memory: None,

@@ -1,12 +1,12 @@
 //! Stops containers as a kubelet does: hook, sidecars in turn, stop signal, grace period.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_agent::cri::endpoint::CHANGE_TIMEOUT;
 use coracle_agent::cri::messages::{
     ExecSyncRequest, ExecSyncResponse, PodSandboxStatusResponse, StopContainerRequest, Text,
 };
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::json;
 use coracle_apimachinery::kubernetes::LIFECYCLE_AGENT;
 use coracle_common::dns::resolve::Resolver;
@@ -30,7 +30,7 @@ const DEFAULT_GRACE: u32 = 30;
 #[derive(Default, Serialize, Deserialize)]
 pub struct Order {
     /// For each sidecar, the containers that end before it.
-    after: OrdMap<String, OrdSet<String>>,
+    after: BTreeMap<String, BTreeSet<String>>,
     pub may_serve_volumes: bool,
     /// It runs to completion.
     pub is_finite: bool,
@@ -39,7 +39,7 @@ pub struct Order {
 impl Order {
     pub fn of(pod: &Pod) -> Self {
         let all = containers::containers(pod);
-        let names: OrdSet<String> = all.iter().map(|found| found.container.name.clone()).collect();
+        let names: BTreeSet<String> = all.iter().map(|found| found.container.name.clone()).collect();
         let after = names.iter().map(|name| (name.clone(), before(pod, name, &names)));
         Self {
             after: after.filter(|(_, earlier)| !earlier.is_empty()).collect(),
@@ -50,7 +50,7 @@ impl Order {
 }
 
 /// Stops the containers of these pods in parallel. Returns warnings.
-pub async fn stop(pods: &[&FoundPod], orders: &OrdMap<String, Order>) -> Vec<String> {
+pub async fn stop(pods: &[&FoundPod], orders: &BTreeMap<String, Order>) -> Vec<String> {
     let mut stops = Vec::new();
     for pod in pods {
         let running = watch::Sender::new(pod.running().map(|found| found.name.clone()).collect());
@@ -65,8 +65,8 @@ pub async fn stop(pods: &[&FoundPod], orders: &OrdMap<String, Order>) -> Vec<Str
 async fn stop_one(
     pod: &FoundPod,
     found: &Found,
-    earlier: OrdSet<String>,
-    running: watch::Sender<OrdSet<String>>,
+    earlier: BTreeSet<String>,
+    running: watch::Sender<BTreeSet<String>>,
 ) -> Vec<String> {
     let (name, mut warnings) =
         (format!("{}/{}, container {}", pod.metadata.namespace, pod.metadata.name, found.name), Vec::new());

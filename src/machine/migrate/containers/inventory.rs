@@ -2,12 +2,12 @@
 //!
 //! The API learns of no exit after the freeze. With these records the kubelet still knows what has finished, and finds the logs.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
 
 use coracle_agent::cri::messages::{self as wire, ContainerStatusResponse, Text};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::instance::Instance;
 use coracle_kubelet::setup::{config, pod_logs};
 use coracle_runtime::record::{self, ContainerRecord, End, SandboxRecord};
@@ -77,7 +77,7 @@ impl FoundPod {
     }
 
     /// Writes the records of its containers, which have stopped.
-    pub fn hand_over(&self, data_dir: &Path, interrupted: &OrdSet<String>) -> io::Result<()> {
+    pub fn hand_over(&self, data_dir: &Path, interrupted: &BTreeSet<String>) -> io::Result<()> {
         let (agent_dir, cgroup) = (data_dir.join("agent"), Instance::of(data_dir).scoped_name());
         let pod_dir = agent_dir.join("pods").join(&self.metadata.uid);
         let images: Vec<_> = self.containers.iter().map(|found| found.image.user_specified_image.as_str()).collect();

@@ -15,13 +15,13 @@ mod inventory;
 mod kubelet_root;
 mod processes;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use coracle_agent::cri::endpoint::CHANGE_TIMEOUT;
 use coracle_agent::cri::messages::Text;
 use coracle_apimachinery::client::{ApiResult, Client};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::json;
 use coracle_common::files;
@@ -62,9 +62,9 @@ struct Record {
     /// The folder from which k3s ran containerd.
     programs: PathBuf,
     /// By uid.
-    pods: OrdMap<String, Order>,
+    pods: BTreeMap<String, Order>,
     /// Containers of pods that run to completion, which may exit with 0 on being stopped although their work is not done.
-    interrupted: OrdSet<String>,
+    interrupted: BTreeSet<String>,
     /// From then on the mounts in the kubelet's directory are Coracle's.
     is_complete: bool,
     /// The warning that this replaces a damaged record, which each repetition gives again.
@@ -136,7 +136,7 @@ pub async fn prepare(k3s: &Installation, data_dir: &Path, api: &Client) -> Resul
     Ok(warnings)
 }
 
-async fn orders(api: &Client, node: &str) -> ApiResult<OrdMap<String, Order>> {
+async fn orders(api: &Client, node: &str) -> ApiResult<BTreeMap<String, Order>> {
     let orders = pods_on(api, node, |pod| {
         let pod: Pod = json::from_slice(pod.to_string().as_bytes()).ok()?;
         Some((uid(&pod).to_owned(), Order::of(&pod)))

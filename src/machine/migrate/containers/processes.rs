@@ -1,11 +1,11 @@
 //! The processes of k3s's containers as the kernel lists them. Only a container's id identifies them, never a name or a path, so
 //! those of Docker or another containerd are left alone.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdSet;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::Deserialize;
@@ -43,7 +43,7 @@ struct Process {
 }
 
 /// The ids of containers and sandboxes.
-pub struct Tasks(OrdSet<String>);
+pub struct Tasks(BTreeSet<String>);
 
 fn bundles() -> Vec<PathBuf> {
     entries(&Path::new(STATE).join(BUNDLES))
@@ -80,7 +80,7 @@ pub fn network_namespaces() -> Vec<PathBuf> {
 impl Tasks {
     /// Those that have a bundle.
     pub fn find() -> Self {
-        let mut tasks = Self(OrdSet::new());
+        let mut tasks = Self(BTreeSet::new());
         tasks.extend(bundles().iter().filter_map(|bundle| bundle.file_name()?.to_str()));
         tasks
     }
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn only_a_whole_random_id_identifies_a_process() {
-        let (id, mut tasks) = ("ab".repeat(32), Tasks(OrdSet::new()));
+        let (id, mut tasks) = ("ab".repeat(32), Tasks(BTreeSet::new()));
         tasks.extend([id.as_str(), "system"].into_iter());
         assert!(tasks.is_named_in(&format!("0::/kubepods.slice/cri-containerd-{id}.scope\n")));
         assert!(tasks.is_named_in(&format!("3:memory:/kubepods/pod1/{id}/nested\n")));

@@ -16,12 +16,11 @@ mod marks;
 mod packaged;
 mod traefik;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::Resource;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, NODES};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::json::{items, text};
@@ -54,7 +53,7 @@ pub struct Reader {
     source: Source,
     kinds: std::vec::IntoIter<Kind>,
     current: Option<(Kind, Pages)>,
-    disabled: OrdSet<String>,
+    disabled: BTreeSet<String>,
     hosts: hosts::Hosts,
     marks: marks::Marks,
     traefik: traefik::Traefik,
@@ -87,7 +86,7 @@ impl Reader {
     ///
     /// # Errors
     /// A request failed.
-    pub async fn new(source: &Source, disabled: &OrdSet<String>) -> Result<Reader, SourceError> {
+    pub async fn new(source: &Source, disabled: &BTreeSet<String>) -> Result<Reader, SourceError> {
         let (kinds, mut findings) = (Box::pin(kinds::discover(source)).await?, Report::default());
         let nodes = source.list(&NODES.collection("")).await?;
         findings.differs("events", "Events", "are not moved", "");

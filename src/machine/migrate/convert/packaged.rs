@@ -1,7 +1,8 @@
 //! k3s's add-ons and its own records. An add-on is recognized by the manifest that it came from, so a user's CoreDNS moves like any
 //! other application. The finalizers of k3s stay: Coracle's controllers remove them at a deletion.
 
-use coracle_apimachinery::collections::OrdSet;
+use std::collections::BTreeSet;
+
 use coracle_apimachinery::json::{text, text_at};
 use coracle_strategy::built_in;
 use serde_json::{Value, json};
@@ -26,7 +27,7 @@ const LEASES: [&str; 5] =
 const STOCK_DIRECTIVES: &str = "#|}|.:53|errors|health|ready|kubernetes |pods insecure|fallthrough|hosts /etc/coredns/NodeHosts|\
     ttl |reload|prometheus|cache|loop|loadbalance|import /etc/coredns/custom/|forward . /etc/resolv.conf";
 
-pub(super) fn convert(subject: &mut Subject<'_>, disabled: &OrdSet<String>, findings: &mut Report) -> Option<Fate> {
+pub(super) fn convert(subject: &mut Subject<'_>, disabled: &BTreeSet<String>, findings: &mut Report) -> Option<Fate> {
     if is_record(subject) {
         return Some(Fate::Drop);
     }

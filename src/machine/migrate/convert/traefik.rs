@@ -1,10 +1,9 @@
 //! k3s's Traefik gives way to the built-in proxy, which reads the same HelmChartConfig. Where that could not serve the same routes,
 //! Traefik moves like any other chart. Its definitions and its claim always stay.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use coracle_apimachinery::client::resource::SECRETS;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
 use coracle_apimachinery::helm::{CHARTS, CONFIGS};
 use coracle_apimachinery::json::{items, text, text_at};
@@ -204,7 +203,7 @@ async fn obstacle(source: &Source) -> Result<Option<String>, SourceError> {
 }
 
 async fn tenants(source: &Source, kinds: &[Kind]) -> Result<String, SourceError> {
-    let mut namespaces = OrdSet::new();
+    let mut namespaces = BTreeSet::new();
     for (group, _, plural) in RouteKind::ROUTING.into_iter().filter(|kind| kind.is_ingress()).map(RouteKind::names) {
         let Some(kind) = kinds.iter().find(|it| it.resource.group == group && it.resource.plural == plural) else {
             continue;

@@ -3,10 +3,10 @@
 mod containerd;
 mod pull_records;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use coracle_agent::cri::endpoint::CallError;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::error_chain::explain;
 use coracle_images::collect::{Thresholds, disk};
 use coracle_images::{ImageError, ImageStore, format_size};
@@ -89,9 +89,9 @@ async fn is_stranded(k3s: &Installation) -> bool {
 async fn check_room(k3s: &Installation, data_dir: &Path, report: &mut Report) -> Result<u64, ImagesError> {
     let (containerd, all) = Containerd::open(&k3s.data_dir).await?;
     let folder = data_dir.ancestors().find(|folder| folder.exists()).unwrap_or(data_dir);
-    let (mut bytes, mut seen) = (0, OrdSet::new());
+    let (mut bytes, mut seen) = (0, BTreeSet::new());
     for listed in &all {
-        let (mut total, mut added) = (bytes, OrdSet::new());
+        let (mut total, mut added) = (bytes, BTreeSet::new());
         let fits = async {
             for layer in containerd.read(listed)?.1 {
                 if !seen.contains(&layer.diff_id) && added.insert(layer.diff_id.clone()) {

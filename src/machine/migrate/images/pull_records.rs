@@ -1,9 +1,9 @@
 //! The kubelet's records of the Secrets with which images were pulled (KEP-2535). It writes them by default since 1.35.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::json;
 use coracle_images::archive::digest_of;
 use coracle_images::{ImageError, ImageStore, Reference, SecretRef};
@@ -16,7 +16,7 @@ const FOLDER: &str = "image_manager/pulled";
 #[serde(default, rename_all = "camelCase")]
 struct ImagePulledRecord {
     /// By repository, as pods have spelled it.
-    credential_mapping: OrdMap<String, ImagePullCredentials>,
+    credential_mapping: BTreeMap<String, ImagePullCredentials>,
 }
 
 #[derive(Default, Deserialize)]
@@ -36,7 +36,7 @@ pub(super) fn apply(kubelet_root: &Path, store: &ImageStore, id: &str) -> Result
     if record.credential_mapping.values().any(|credentials| credentials.node_pods_accessible) {
         return Ok(());
     }
-    let mut secrets = OrdMap::<String, Vec<SecretRef>>::new();
+    let mut secrets = BTreeMap::<String, Vec<SecretRef>>::new();
     for (repository, credentials) in record.credential_mapping {
         let name = Reference::parse(&repository).map_or(repository, |reference| reference.name);
         secrets.entry(name).or_default().extend(credentials.kubernetes_secrets);

@@ -1,10 +1,10 @@
 //! The command and the environment of an OpenRC script: its assignments and those of the files that it sources, in order.
 
+use std::collections::BTreeSet;
 use std::iter::Peekable;
 use std::path::{Path, PathBuf};
 use std::str::Chars;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_schema::text::Error;
 
 use super::{Init, Service, Variables, below, entries, file_name, is_name, may_run_k3s, read_optional};
@@ -15,7 +15,7 @@ const UNKNOWN: char = '\0';
 #[derive(Default)]
 struct Shell {
     variables: Variables,
-    exported: OrdSet<String>,
+    exported: BTreeSet<String>,
     exports_all: bool,
     sourced: Vec<PathBuf>,
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_schema::text::{self, Error};
 
 use super::{Init, Service, Variables, below, entries, file_name, is_name, may_run_k3s, read_optional};
@@ -47,7 +46,7 @@ impl Unit {
 pub(super) fn services(root: &Path) -> Vec<Service> {
     let merged = |subfolder: &str| -> Vec<PathBuf> {
         let paths = FOLDERS.iter().flat_map(|top| entries(&root.join(top).join("systemd/system").join(subfolder)));
-        paths.map(|path| (file_name(&path).to_owned(), path)).collect::<OrdMap<_, _>>().into_values().collect()
+        paths.map(|path| (file_name(&path).to_owned(), path)).collect::<BTreeMap<_, _>>().into_values().collect()
     };
     let all = merged("");
     let describe = |file: &PathBuf| {

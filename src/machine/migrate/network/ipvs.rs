@@ -1,8 +1,8 @@
 //! The virtual servers of kube-proxy's mode `ipvs`, and the link with their addresses (`linux/ip_vs.h`).
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_network::netlink::message::{ACK, Batch};
 use coracle_network::netlink::route::octets;
 use coracle_network::netlink::{NetlinkError, Socket};
@@ -43,11 +43,11 @@ pub(super) fn remove(pod_ranges: &[IpNet]) -> Result<(), NetlinkError> {
 /// Those on an address of the link, in its sets, or with a pod behind them. Others are keepalived's or kube-vip's.
 fn of_kube_proxy(
     list: &str,
-    bound: &OrdSet<IpAddr>,
-    ports: &OrdSet<ServicePort>,
+    bound: &BTreeSet<IpAddr>,
+    ports: &BTreeSet<ServicePort>,
     pod_ranges: &[IpNet],
-) -> OrdSet<Server> {
-    let (mut found, mut server) = (OrdSet::new(), None);
+) -> BTreeSet<Server> {
+    let (mut found, mut server) = (BTreeSet::new(), None);
     for mut words in list.lines().map(str::split_whitespace) {
         let (kind, address) = (words.next(), words.next().and_then(address));
         let is_owned = if kind == Some("->") {
@@ -73,7 +73,7 @@ fn address(text: &str) -> Option<(IpAddr, u16)> {
     Some((ip, u16::from_str_radix(port, 16).ok()?))
 }
 
-fn delete(servers: OrdSet<Server>) -> Result<(), NetlinkError> {
+fn delete(servers: BTreeSet<Server>) -> Result<(), NetlinkError> {
     let ((mut socket, kind), mut batch) = (Socket::generic("IPVS", "find IPVS in the kernel")?, Batch::new());
     for (protocol, (ip, port)) in servers {
         let family = if ip.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 } as u16;

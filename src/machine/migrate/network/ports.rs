@@ -1,9 +1,9 @@
 //! Connections that work only through k3s's rules: those forward host ports past the host's listeners and its input rules, and
 //! kube-router accepts what pods send to the host.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_network::Protocol;
 use coracle_network::diagnosis::Firewalls;
@@ -30,7 +30,7 @@ pub enum Ingress {
 pub(super) fn check(network: &K3sNetwork, sandboxes: &[Sandbox], ingress: Ingress, report: &mut Report) {
     let of_k3s = |table: &Listing| rules::select(network, sandboxes, table);
     let cluster = [&network.cluster_cidrs[..], &network.service_cidrs].concat();
-    let ports: OrdSet<_> = sandboxes.iter().flat_map(Sandbox::ports).filter_map(|it| it.port()).collect();
+    let ports: BTreeSet<_> = sandboxes.iter().flat_map(Sandbox::ports).filter_map(|it| it.port()).collect();
     let (sockets, public) = (Sockets::read(&ports), public_addresses().unwrap_or_default());
     for sandbox in sandboxes {
         let Some(pod) = sandbox.pod(&[]) else { continue };

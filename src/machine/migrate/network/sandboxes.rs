@@ -116,7 +116,7 @@ fn is_file_name(id: &str) -> bool {
 
 /// Oldest first. Files of other programs, and those that a power cut has emptied, are left out.
 pub(super) fn read(cni_dir: &Path) -> Result<Vec<Sandbox>, Error> {
-    let mut found = coracle_apimachinery::collections::OrdMap::new();
+    let mut found = std::collections::BTreeMap::new();
     for folder in FOLDERS.map(|name| cni_dir.join(name)) {
         let entries = match std::fs::read_dir(&folder) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,

@@ -1,9 +1,9 @@
 //! The ipsets of kube-router and of kube-proxy's mode `ipvs` (`linux/netfilter/ipset/ip_set.h`).
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_network::netlink::message::{ACK, Batch, DUMP, Writer, attribute, attributes, text};
 use coracle_network::netlink::route;
 use coracle_network::netlink::{NetlinkError, Socket};
@@ -79,8 +79,8 @@ pub(super) fn remove(network: &K3sNetwork) -> Result<(), NetlinkError> {
 }
 
 /// The node ports, external addresses and load balancers that kube-proxy has recorded.
-pub(super) fn service_ports() -> Result<OrdSet<ServicePort>, NetlinkError> {
-    let (mut socket, mut ports) = (Socket::netfilter()?, OrdSet::new());
+pub(super) fn service_ports() -> Result<BTreeSet<ServicePort>, NetlinkError> {
+    let (mut socket, mut ports) = (Socket::netfilter()?, BTreeSet::new());
     for name in names(&mut socket)? {
         let kind = name.strip_prefix("KUBE-6-").or_else(|| name.strip_prefix("KUBE-"));
         let Some((_, protocol)) = SERVICE_PORTS.iter().find(|(known, _)| kind == Some(*known)) else { continue };

@@ -1,8 +1,9 @@
 //! A storage driver, from the check to the revert.
 
+use std::collections::BTreeSet;
+
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::testing::scripted;
-use coracle_apimachinery::collections::OrdSet;
 use serde_json::json;
 
 use super::{Cluster, target};
@@ -42,7 +43,7 @@ async fn a_failed_replica_or_a_silent_api_prevents_the_revert_as_the_check_has_a
     let directory = tempfile::tempdir().unwrap();
     seed(&cluster.source, &target(directory.path())).await.unwrap();
     let journal = journal("s1", Step::Migrated);
-    let verify = async |client: Client| storage::verify(&journal, client, directory.path(), &OrdSet::new()).await;
+    let verify = async |client: Client| storage::verify(&journal, client, directory.path(), &BTreeSet::new()).await;
     verify(cluster.source.client().clone()).await.unwrap();
 
     let responses = vec![(500, "{}".to_owned()), (200, json!({"gitVersion": "v1.35.1+k3s1"}).to_string())];

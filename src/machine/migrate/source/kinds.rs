@@ -1,10 +1,10 @@
 //! The kinds that a cluster stores, each once, in the version that is best to read.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::Resource;
 use coracle_apimachinery::client::resource::{API_SERVICES, CUSTOM_RESOURCE_DEFINITIONS};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::conditions::is_true_json;
 use coracle_apimachinery::json::{items, text, text_at};
 use coracle_apimachinery::ordering::Order;
@@ -110,7 +110,7 @@ pub(crate) fn readable_version(definition: &Value) -> Option<&str> {
 
 /// Aggregated servers keep their own data, and are not contacted.
 pub(crate) async fn discover(source: &Source) -> Result<Vec<Kind>, SourceError> {
-    let mut kinds = OrdMap::new();
+    let mut kinds = BTreeMap::new();
     let mut definitions = Pages::of(source, &CUSTOM_RESOURCE_DEFINITIONS.collection(""));
     while let Some(definition) = definitions.next().await? {
         kinds.extend(Kind::defined_by(&definition).map(|kind| (kind.resource.to_string(), kind)));
@@ -140,7 +140,7 @@ pub(crate) async fn discover(source: &Source) -> Result<Vec<Kind>, SourceError> 
 }
 
 async fn local_versions(source: &Source) -> Result<Vec<(String, String)>, SourceError> {
-    let (services, mut remote) = (source.list(&API_SERVICES.collection("")).await?, OrdSet::new());
+    let (services, mut remote) = (source.list(&API_SERVICES.collection("")).await?, BTreeSet::new());
     for spec in services.iter().map(|service| &service["spec"]).filter(|spec| spec["service"].is_object()) {
         remote.insert((text(spec, "group"), text(spec, "version")));
     }

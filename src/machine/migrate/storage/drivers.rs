@@ -1,6 +1,6 @@
 //! The storage drivers that keep state in objects of the cluster.
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::state::State;
 
@@ -31,7 +31,7 @@ pub(super) struct Driver {
     /// Its objects may record which copy is current, so a new object and a changed status count too.
     pub is_volatile: bool,
     /// Resources and groups.
-    kinds: OrdSet<String>,
+    kinds: BTreeSet<String>,
 }
 
 impl Driver {
@@ -57,7 +57,7 @@ pub(super) fn is_stateless(csi_driver: &str) -> bool {
 
 /// Any other CSI driver is taken to own the groups of its vendor, and those with an object that is named after one of its volumes.
 fn unknown(state: &State) -> Vec<Driver> {
-    let mut volumes = OrdMap::<&str, OrdSet<&str>>::new();
+    let mut volumes = BTreeMap::<&str, BTreeSet<&str>>::new();
     for (name, volume) in &state.volumes {
         if let Some(driver) = volume.csi_driver.as_deref() {
             let names = [name.as_str(), volume.place.address.as_str()];

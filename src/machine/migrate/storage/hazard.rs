@@ -1,8 +1,7 @@
 //! The reasons for which k3s could put the wrong data into use.
 
+use std::collections::BTreeSet;
 use std::fmt;
-
-use coracle_apimachinery::collections::OrdSet;
 
 use super::drivers::{self, Driver};
 use super::state::{Place, State};
@@ -17,7 +16,7 @@ pub(super) enum Observation {
     /// `in_place` has the claims for which the disk shows that their volume has not moved.
     Unreadable {
         cause: String,
-        in_place: OrdSet<String>,
+        in_place: BTreeSet<String>,
     },
 }
 
@@ -58,7 +57,7 @@ pub(super) fn find(before: &State, observation: &Observation) -> Vec<Hazard> {
             of_drivers.chain(before.claims.keys().filter_map(|claim| of_claim(claim, before, now))).collect()
         }
         Observation::Unreadable { cause, in_place } => {
-            let mut names: OrdSet<String> = drivers.into_iter().map(|driver| driver.name).collect();
+            let mut names: BTreeSet<String> = drivers.into_iter().map(|driver| driver.name).collect();
             if before.bound().any(|(claim, volume)| volume.is_local_path && !in_place.contains(claim)) {
                 names.insert(LOCAL_PATH.to_owned());
             }
@@ -68,7 +67,7 @@ pub(super) fn find(before: &State, observation: &Observation) -> Vec<Hazard> {
 }
 
 fn of_driver(driver: &Driver, before: &State, now: &State) -> Option<Hazard> {
-    let mut changed = OrdSet::new();
+    let mut changed = BTreeSet::new();
     for (resource, records) in before.records.iter().chain(&now.records).filter(|(resource, _)| driver.owns(resource)) {
         for subject in records.keys() {
             let old = before.records.get(resource).and_then(|all| all.get(subject));
@@ -150,7 +149,7 @@ impl Hazard {
 }
 
 impl Refusal {
-    pub(super) fn unless_accepted(mut hazards: Vec<Hazard>, accepted: &OrdSet<String>) -> Result<(), Refusal> {
+    pub(super) fn unless_accepted(mut hazards: Vec<Hazard>, accepted: &BTreeSet<String>) -> Result<(), Refusal> {
         let unmatched =
             accepted.iter().filter(|name| hazards.iter().all(|it| it.name() != name.as_str())).cloned().collect();
         hazards.retain(|hazard| !accepted.contains(hazard.name()));
@@ -171,7 +170,7 @@ impl fmt::Display for Refusal {
             out,
             "You can stay with Coracle. To go back although k3s starts the pods on data that may be stale, add:\n "
         )?;
-        let names: OrdSet<&str> = self.hazards.iter().map(Hazard::name).collect();
+        let names: BTreeSet<&str> = self.hazards.iter().map(Hazard::name).collect();
         names.iter().try_for_each(|name| write!(out, " --accept-stale-storage {}", printable(name)))
     }
 }

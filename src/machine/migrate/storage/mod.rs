@@ -17,12 +17,12 @@ mod state;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::error_chain::explain;
 
 pub use self::hazard::Refusal;
@@ -61,7 +61,7 @@ pub(crate) fn report(state: &State, report: &mut Report) {
 }
 
 /// The drivers that the check has announced.
-pub fn announced(report: &Report) -> OrdSet<String> {
+pub fn announced(report: &Report) -> BTreeSet<String> {
     report.items().iter().filter(|item| item.code == CODE).map(|item| item.subject.clone()).collect()
 }
 
@@ -73,7 +73,7 @@ pub async fn verify(
     journal: &Journal,
     coracle: Client,
     data_dir: &Path,
-    accepted: &OrdSet<String>,
+    accepted: &BTreeSet<String>,
 ) -> Result<(), Refusal> {
     let Some(before) = Inventory::load(data_dir).ok().and_then(|inventory| inventory.storage) else {
         return Refusal::unless_accepted(unrecorded(journal), accepted);
@@ -96,7 +96,7 @@ pub async fn verify(
 ///
 /// # Errors
 /// Coracle may have run, and the cluster has drivers besides the accepted ones.
-pub fn verify_without_first(journal: &Journal, accepted: &OrdSet<String>) -> Result<(), Refusal> {
+pub fn verify_without_first(journal: &Journal, accepted: &BTreeSet<String>) -> Result<(), Refusal> {
     // A server waits in this step while Coracle already runs on those before it.
     let may_have_run = journal.progress.has_seen_coracle || journal.reached >= Step::AwaitServers;
     let is_decided = journal.step > Step::GatherRevert;
@@ -109,7 +109,7 @@ pub fn verify_without_first(journal: &Journal, accepted: &OrdSet<String>) -> Res
 fn unrecorded(journal: &Journal) -> Vec<Hazard> {
     // An earlier release has announced nothing, but the user had to allow each CSI driver.
     let allowed = || journal.allowed_drivers.iter().filter(|name| !drivers::is_stateless(name)).cloned().collect();
-    let names: OrdSet<String> = journal.offer.storage.clone().unwrap_or_else(allowed);
+    let names: BTreeSet<String> = journal.offer.storage.clone().unwrap_or_else(allowed);
     names.into_iter().map(|driver| Hazard::Unrecorded { driver }).collect()
 }
 
@@ -133,9 +133,9 @@ async fn read(coracle: Client, before: &State) -> Result<State, SourceError> {
 
 /// The claims whose folder shows that it is current. The folder of a volume that has left a node is renamed unless that node is
 /// down, and nothing happens while the only server is down.
-fn in_place(journal: &Journal, before: &State) -> OrdSet<String> {
+fn in_place(journal: &Journal, before: &State) -> BTreeSet<String> {
     if !journal.progress.servers.is_empty() {
-        return OrdSet::new();
+        return BTreeSet::new();
     }
     let here = before.bound().filter(|(_, volume)| volume.place.is_current_on(&journal.k3s.node_name));
     here.map(|(claim, _)| claim.clone()).collect()

@@ -6,7 +6,6 @@ use std::path::Path;
 
 use coracle_apimachinery::client::Resource;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::json::{self, text_at};
 use coracle_apimachinery::volume::HELD_BY;
 use coracle_apiserver::kinds::resources::builtin;
@@ -24,8 +23,8 @@ const ROOK_MONITORS: &str = "rook-ceph-mon-endpoints";
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct State {
     /// The objects that may belong to a driver, by resource and subject.
-    pub(super) records: OrdMap<String, OrdMap<String, Record>>,
-    pub(super) volumes: OrdMap<String, Volume>,
+    pub(super) records: BTreeMap<String, BTreeMap<String, Record>>,
+    pub(super) volumes: BTreeMap<String, Volume>,
     /// The name of the volume of each bound claim, by `NAMESPACE/NAME`.
     pub(super) claims: BTreeMap<String, String>,
 }

@@ -84,7 +84,7 @@ fn a_driver_blocks_by_the_changes_that_its_data_depends_on() {
         assert_eq!(blocks(&[old, record(resource, "new", 1, "healthy")]), is_volatile, "{resource}");
 
         let unreadable =
-            hazard::find(&state(&before), &Observation::Unreadable { cause: String::new(), in_place: OrdSet::new() });
+            hazard::find(&state(&before), &Observation::Unreadable { cause: String::new(), in_place: BTreeSet::new() });
         assert_eq!(unreadable.len(), usize::from(has_state), "{resource}");
         let mut findings = Report::default();
         report(&state(&before), &mut findings);
@@ -153,9 +153,9 @@ fn without_the_first_server_a_driver_blocks_from_the_switch_to_the_commit_of_the
         [(Step::Gather, false), (Step::AwaitServers, true), (Step::Migrated, true), (Step::AwaitMachines, false)]
     {
         let mut journal = journal("s2", step);
-        assert!(verify_without_first(&journal, &OrdSet::new()).is_ok());
+        assert!(verify_without_first(&journal, &BTreeSet::new()).is_ok());
         journal.offer.storage = Some(["longhorn".to_owned()].into());
-        assert_eq!(verify_without_first(&journal, &OrdSet::new()).is_err(), blocks, "{step:?}");
+        assert_eq!(verify_without_first(&journal, &BTreeSet::new()).is_err(), blocks, "{step:?}");
     }
 }
 

@@ -1,10 +1,10 @@
 //! The pods of this machine that were Ready before the switch, and whether they are again.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_apimachinery::client::{ApiResult, Client, Target};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::conditions::is_true_json;
 use coracle_apimachinery::json::{items, text, text_at};
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ use super::memory;
 pub const MIN_READY: Duration = Duration::from_secs(5);
 
 /// For each container of a Ready pod, by ID: when it was first seen so.
-pub type ReadySince = OrdMap<String, Duration>;
+pub type ReadySince = BTreeMap<String, Duration>;
 
 /// A pod that was Ready under k3s.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -1,10 +1,10 @@
 //! The durable state of this machine's migration. Only the worker writes it; commands leave a [`Request`] and restart the worker.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdSet;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -50,27 +50,27 @@ pub struct Journal {
 #[serde(rename_all = "camelCase", default)]
 pub struct Progress {
     /// On the first server: the other servers.
-    pub servers: OrdSet<String>,
+    pub servers: BTreeSet<String>,
     /// On the first server: the other machines.
-    pub machines: OrdSet<String>,
+    pub machines: BTreeSet<String>,
     /// On the first server: k3s's datastore, unless it is external.
     pub datastore: Option<Datastore>,
     /// On a server: the uid of the Namespace `kube-system`, which identifies the cluster.
     pub cluster_uid: Option<String>,
     /// The machines that the current step waits for.
-    pub missing: OrdSet<String>,
+    pub missing: BTreeSet<String>,
     /// The machines that have reported their stop in the current step.
-    pub stopped: OrdSet<String>,
+    pub stopped: BTreeSet<String>,
     /// The machines that the user has declared to be off.
-    pub without: OrdSet<String>,
+    pub without: BTreeSet<String>,
     /// Coracle has served the API, so the kubelet and the pods of this machine may have its state.
     pub has_seen_coracle: bool,
     /// On the first server: what k3s must not repeat.
     pub completed_runs: Vec<Completed>,
     /// The changes on which volumes depend and which a revert may lose; `None` if the user accepts any.
-    pub confirmed: Option<OrdSet<String>>,
+    pub confirmed: Option<BTreeSet<String>>,
     /// The drivers and claims whose data the user allows to be stale after this revert.
-    pub accepted_storage: OrdSet<String>,
+    pub accepted_storage: BTreeSet<String>,
     pub pods: Vec<ReadyPod>,
     /// Bytes of k3s's processes.
     pub memory: u64,
@@ -99,9 +99,9 @@ pub enum Request {
     Revert {
         without: Vec<String>,
         timeout: Duration,
-        confirmed: Option<OrdSet<String>>,
+        confirmed: Option<BTreeSet<String>>,
         #[serde(default)]
-        accepted_storage: OrdSet<String>,
+        accepted_storage: BTreeSet<String>,
     },
     CancelRevert,
     /// From the standby: go back, unless that could discard a write.

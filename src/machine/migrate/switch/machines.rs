@@ -1,13 +1,13 @@
 //! How machines coordinate while a control plane runs: through annotations of their Nodes, which an agent can read and write too.
 //! The freeze covers Nodes, so a machine cannot withdraw once the first server relies on it.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::client::{ApiError, ApiResult, Client, PatchKind};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::{kubernetes, migration};
 use coracle_auth::node_claims::{self, RESERVED_FOR};
@@ -47,7 +47,7 @@ pub struct Offer {
     pub first: String,
     pub network: K3sNetwork,
     /// The storage drivers on which a revert depends; `None` if they are unknown.
-    pub storage: Option<OrdSet<String>>,
+    pub storage: Option<BTreeSet<String>>,
 }
 
 /// A Node's part in a migration.

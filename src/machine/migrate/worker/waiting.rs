@@ -5,11 +5,11 @@
 
 mod revert;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use coracle_apimachinery::client::{ApiResult, Client};
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::error_chain::explain;
 use tokio::time::Instant;
 
@@ -71,7 +71,7 @@ impl Worker {
     }
 
     /// Shows who is missing, and returns whether anybody is.
-    fn is_missing(&mut self, missing: OrdSet<String>, instruction: &str) -> anyhow::Result<bool> {
+    fn is_missing(&mut self, missing: BTreeSet<String>, instruction: &str) -> anyhow::Result<bool> {
         if !missing.is_empty() && missing != self.journal.progress.missing {
             if self.journal.progress.missing.is_empty() {
                 self.log(format_args!("\n{instruction}\n"));
@@ -103,7 +103,7 @@ impl Worker {
     }
 
     /// Returns when all of `machines` have stopped the distribution.
-    async fn hold_rendezvous(&mut self, stop: Distribution, machines: &OrdSet<String>) -> anyhow::Result<()> {
+    async fn hold_rendezvous(&mut self, stop: Distribution, machines: &BTreeSet<String>) -> anyhow::Result<()> {
         let mut expected = machines - &self.journal.progress.without;
         if expected.is_empty() {
             return Ok(());

@@ -1,10 +1,10 @@
 //! Files of manifests: which there are, and the objects in them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Order;
 use coracle_schema::text::{self, Error};
 use coracle_schema::yaml::{self, Content, Node};
@@ -72,15 +72,15 @@ impl FromStr for ObjectRef {
 pub type Source = Result<String, Error>;
 
 /// All manifests below a folder.
-pub fn list(root: &Path) -> OrdMap<PathBuf, Source> {
-    let mut found = OrdMap::new();
+pub fn list(root: &Path) -> BTreeMap<PathBuf, Source> {
+    let mut found = BTreeMap::new();
     let mut folders = vec![(root.to_owned(), 0)];
     while let Some((folder, depth)) = folders.pop() {
         let entries = match std::fs::read_dir(&folder).map_err(Error::from) {
             Ok(_) if depth > MAX_DEPTH => Err(Error::new(format!("directories are read only {MAX_DEPTH} levels deep"))),
             entries => entries,
         };
-        let names: OrdSet<PathBuf> = match entries {
+        let names: BTreeSet<PathBuf> = match entries {
             Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
             Err(error) => {
                 found.extend((!error.is_not_found()).then_some((folder, Err(error))));

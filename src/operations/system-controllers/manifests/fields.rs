@@ -2,7 +2,8 @@
 //!
 //! A misspelt or misindented field is never dropped: without its `persistentVolumeClaim`, a volume is an empty directory.
 
-use coracle_apimachinery::collections::OrdSet;
+use std::collections::BTreeSet;
+
 use coracle_apiserver::ApiServer;
 use coracle_apiserver::encoding::codec;
 use coracle_schema::managed::remove_undeclared;
@@ -39,7 +40,7 @@ pub(super) fn remove_unknown(
 }
 
 /// None for a field that has nothing to do with the `known` ones, as that of another version of Kubernetes.
-fn remedy(name: &str, known: &OrdSet<&str>) -> Option<String> {
+fn remedy(name: &str, known: &BTreeSet<&str>) -> Option<String> {
     if known.contains(name) {
         return Some("check its indentation".to_owned());
     }
@@ -50,8 +51,8 @@ fn remedy(name: &str, known: &OrdSet<&str>) -> Option<String> {
 }
 
 /// The names of the fields of a type, at any depth.
-fn field_names(schema: &Schema, root: TypeId) -> OrdSet<&str> {
-    let (mut names, mut seen, mut pending) = (OrdSet::new(), OrdSet::new(), vec![root]);
+fn field_names(schema: &Schema, root: TypeId) -> BTreeSet<&str> {
+    let (mut names, mut seen, mut pending) = (BTreeSet::new(), BTreeSet::new(), vec![root]);
     while let Some(id) = pending.pop() {
         if seen.insert(id) {
             names.extend(schema.fields(id).iter().map(|field| schema.field_name(field)));

@@ -1,9 +1,8 @@
 //! Why an object that its file has lost is not deleted yet: that could destroy something that is still wanted.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
-
-use coracle_apimachinery::collections::OrdMap;
 
 use super::document::{ObjectRef, Source};
 
@@ -32,7 +31,7 @@ impl fmt::Display for Hold<'_> {
 pub fn find<'a>(
     object: &ObjectRef,
     declared: &'a [ObjectRef],
-    broken: &'a OrdMap<PathBuf, Source>,
+    broken: &'a BTreeMap<PathBuf, Source>,
 ) -> Option<Hold<'a>> {
     if let Some(inner) = declared.iter().find(|inner| contains(object, inner)) {
         return Some(Hold::Contains(inner));
@@ -81,7 +80,7 @@ mod tests {
             ("v1 pods shop/tom", "[apiVersion: example.com/v1", true),
             ("v1 pods shop/tom", "[apiVersion: my-example.com/v1", false),
         ] {
-            let broken = OrdMap::from([(PathBuf::from("b.yaml"), Ok(text.to_owned()))]);
+            let broken = BTreeMap::from([(PathBuf::from("b.yaml"), Ok(text.to_owned()))]);
             assert_eq!(find(&definition, &[object(declared)], &broken).is_some(), is_held, "{declared} {text}");
         }
     }

@@ -16,13 +16,13 @@ mod record;
 #[cfg(test)]
 mod tests;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
 use coracle_apimachinery::client::{Backoff, Client, Target};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::defaults::{NAMESPACE_PATH, WiderDefault};
 use coracle_apimachinery::names;
 use coracle_apimachinery::redact::{mark, mark_key};
@@ -111,20 +111,20 @@ struct Manifests {
     /// The name of this server.
     server: String,
     findings: Findings,
-    files: OrdMap<PathBuf, Applied>,
+    files: BTreeMap<PathBuf, Applied>,
     /// A file that is missing or cannot be applied has no entry, so its delays start again.
-    absences: OrdMap<PathBuf, Absences>,
+    absences: BTreeMap<PathBuf, Absences>,
     /// The files whose objects could not all be applied.
-    broken: OrdMap<PathBuf, Source>,
+    broken: BTreeMap<PathBuf, Source>,
     /// The files with postponed deletions, and the objects that they describe.
-    postponed: OrdMap<PathBuf, Vec<ObjectRef>>,
+    postponed: BTreeMap<PathBuf, Vec<ObjectRef>>,
     /// The present files, by the names of their records.
-    owners: OrdMap<String, PathBuf>,
+    owners: BTreeMap<String, PathBuf>,
     /// Folders, and files with or without their extension.
     disabled: Vec<PathBuf>,
     is_first_step: bool,
     /// The files that were added or edited after the first step. The others are applied without anyone asking for it.
-    edited: OrdSet<PathBuf>,
+    edited: BTreeSet<PathBuf>,
     on_change: Box<dyn Fn() + Send + Sync>,
 }
 
@@ -155,14 +155,14 @@ impl Manifests {
             client: client(api, Identity::apiserver()),
             server: String::new(),
             findings,
-            files: OrdMap::new(),
-            absences: OrdMap::new(),
-            broken: OrdMap::new(),
-            postponed: OrdMap::new(),
-            owners: OrdMap::new(),
+            files: BTreeMap::new(),
+            absences: BTreeMap::new(),
+            broken: BTreeMap::new(),
+            postponed: BTreeMap::new(),
+            owners: BTreeMap::new(),
             disabled: Vec::new(),
             is_first_step: true,
-            edited: OrdSet::new(),
+            edited: BTreeSet::new(),
             on_change: Box::new(|| ()),
         }
     }
@@ -187,7 +187,7 @@ impl Manifests {
                 self.announce_cancellation(&record_name(path.strip_prefix(folder).unwrap_or(&path))).await;
             }
         }
-        let (mut changed, mut owners) = (Vec::new(), OrdMap::new());
+        let (mut changed, mut owners) = (Vec::new(), BTreeMap::new());
         for (path, mut source) in files {
             let name = record_name(path.strip_prefix(folder).unwrap_or(&path));
             if self.is_disabled(&path) {

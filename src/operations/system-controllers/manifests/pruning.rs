@@ -3,9 +3,9 @@
 //! A file is empty or incomplete while a generator, an editor or a copy writes it, so one reading proves nothing. An object
 //! must be absent from every reading for [`DELAY`]. The times are kept in memory: a new leader starts counting again.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use tokio::time::Instant;
 
 use super::document::ObjectRef;
@@ -14,7 +14,7 @@ use super::document::ObjectRef;
 pub const DELAY: Duration = Duration::from_secs(60);
 
 /// The recorded objects that a file lacks, with the time at which each was first missed.
-pub type Absences = OrdMap<ObjectRef, Instant>;
+pub type Absences = BTreeMap<ObjectRef, Instant>;
 
 /// One successful reading of a file.
 pub struct Reading {

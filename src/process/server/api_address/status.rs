@@ -1,9 +1,8 @@
 //! The API addresses in `coracle status`: their holders, the servers that cannot hold them, and conflicts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_network::announce::floating::{FloatingAddress, Report};
@@ -19,7 +18,7 @@ pub async fn collect(addresses: &ApiAddresses, cluster: &Cluster) -> (Vec<ApiAdd
     let members = cluster.node.members();
     let views = join_all(addresses.0.iter().map(|(ip, local)| inspect(cluster, &members, *ip, local))).await;
     let mut problems: Vec<Finding> = views.iter().filter_map(|view| problem(view, members.len())).collect();
-    let ports: OrdSet<u16> =
+    let ports: BTreeSet<u16> =
         members.iter().filter_map(|member| member.address.parse::<SocketAddr>().ok()).map(|at| at.port()).gather();
     if !views.is_empty() && ports.len() > 1 {
         problems.push(Finding::coded(

@@ -1,8 +1,7 @@
 //! The cluster-wide settings one by one, and those that a server's own configuration names.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use serde::{Deserialize, Serialize};
 
@@ -123,7 +122,7 @@ pub const NONE: &str = "none";
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Named {
     /// Which.
-    pub settings: OrdSet<Setting>,
+    pub settings: BTreeSet<Setting>,
     /// Their values; the other fields have no meaning.
     pub values: Agreement,
 }

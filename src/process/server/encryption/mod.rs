@@ -14,12 +14,12 @@ pub mod cipher;
 pub mod kms;
 pub mod node_cache;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::client::Backoff;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
 use coracle_auth::pki::data_keys::key_of;
@@ -220,7 +220,7 @@ pub fn check_snapshot(data_dir: &Path, cluster_key: &ClusterKey, file: &Path) ->
     anyhow::ensure!(!coracle_backup::offsite::source::is_sealed(file)?, "it is sealed with a passphrase");
     let own = own_keys(data_dir, cluster_key);
     let mut keys = own.as_ref().map(|own| own.data.clone()).unwrap_or_default();
-    let (mut needed, mut has_keys, mut has_own_ca) = (OrdSet::new(), false, false);
+    let (mut needed, mut has_keys, mut has_own_ca) = (BTreeSet::new(), false, false);
     coracle_raft::read_snapshot(file, |kv| {
         if kv.key.starts_with(SECRETS) {
             needed.extend(key_of(&kv.value).map(str::to_owned));

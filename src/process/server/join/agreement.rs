@@ -1,8 +1,8 @@
 //! Settings that all servers of a cluster share: any of them may lead, and what it does must not depend on which.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::join::protocol::ranges;
 use coracle_common::overlay::OverlayBackend;
 use coracle_controllers::NodeMaskSizes;
@@ -49,7 +49,7 @@ pub struct Agreement {
     pub node_cidr_mask_size_ipv6: u8,
     /// Those of [`CLUSTER_COMPONENTS`] that are off.
     #[serde(flatten, with = "stored_components")]
-    pub disable: OrdSet<String>,
+    pub disable: BTreeSet<String>,
     /// Addresses of the API that move between the servers, IPv4 first. Left out when empty, so that earlier versions write the same record.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub api_address: Vec<IpAddr>,
@@ -62,23 +62,23 @@ pub struct Agreement {
 mod stored_components {
     use serde::{Deserializer, Serializer};
 
-    use super::{COREDNS, Deserialize, LOCAL_STORAGE, OrdSet, SERVICELB, Serialize};
+    use super::{BTreeSet, COREDNS, Deserialize, LOCAL_STORAGE, SERVICELB, Serialize};
 
     #[derive(Default, Serialize, Deserialize)]
     #[serde(rename_all = "camelCase", default)]
     struct Stored {
-        disable: OrdSet<String>,
-        #[serde(skip_serializing_if = "OrdSet::is_empty")]
-        disable_since_version_3: OrdSet<String>,
+        disable: BTreeSet<String>,
+        #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+        disable_since_version_3: BTreeSet<String>,
     }
 
-    pub(super) fn serialize<S: Serializer>(names: &OrdSet<String>, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(names: &BTreeSet<String>, serializer: S) -> Result<S::Ok, S::Error> {
         let is_old = |name: &String| [COREDNS, LOCAL_STORAGE, SERVICELB].contains(&name.as_str());
         let (disable, disable_since_version_3) = names.iter().cloned().partition(is_old);
         Stored { disable, disable_since_version_3 }.serialize(serializer)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<OrdSet<String>, D::Error> {
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeSet<String>, D::Error> {
         Stored::deserialize(deserializer).map(|stored| &stored.disable | &stored.disable_since_version_3)
     }
 }
@@ -99,7 +99,7 @@ impl Default for Agreement {
             cluster_domain: "cluster.local".to_owned(),
             node_cidr_mask_size_ipv4: masks.ipv4,
             node_cidr_mask_size_ipv6: masks.ipv6,
-            disable: OrdSet::new(),
+            disable: BTreeSet::new(),
             api_address: Vec::new(),
             failover_after: None,
         }

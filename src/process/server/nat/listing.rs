@@ -1,9 +1,9 @@
 //! What servers report about their peers. A server behind NAT needs this before it has the log, because the leader cannot dial it.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_raft::MemberState;
 use coracle_raft::id_text::from_text;
 use coracle_system_controllers::server_aliases;
@@ -40,7 +40,7 @@ pub(crate) enum Reach {
 
 /// The recent listings of other servers, by the address that responded.
 #[derive(Debug, Default)]
-pub(crate) struct Referrals(Mutex<OrdMap<String, (Instant, Vec<Listing>)>>);
+pub(crate) struct Referrals(Mutex<BTreeMap<String, (Instant, Vec<Listing>)>>);
 
 impl Referrals {
     pub fn record(&self, source: &str, listings: Vec<Listing>) {

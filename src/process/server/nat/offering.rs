@@ -1,5 +1,6 @@
 //! Keeps an offer open to each peer that does not dial this server, and calls back on request.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -7,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apiserver::transport::listener::Acceptor;
 use coracle_common::dns::resolve::Resolver;
 use coracle_http::{Io, race};
@@ -57,7 +57,7 @@ impl Offering {
     /// Runs until it is dropped. The end of an offer leaves its callbacks open.
     pub async fn run(self: Arc<Self>) {
         let paths = &self.cluster.peers.paths;
-        let mut tasks: OrdMap<u64, DropGuard> = OrdMap::new();
+        let mut tasks: BTreeMap<u64, DropGuard> = BTreeMap::new();
         loop {
             tokio::time::sleep(if self.cluster.is_alone() { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
             let peers = self.peers();
@@ -75,9 +75,9 @@ impl Offering {
     }
 
     /// The IDs of the other servers, and whether Raft has lost contact with each.
-    fn peers(&self) -> OrdMap<u64, bool> {
+    fn peers(&self) -> BTreeMap<u64, bool> {
         let node = &self.cluster.node;
-        let mut peers = OrdMap::new();
+        let mut peers = BTreeMap::new();
         let is_removed = *node.standing().borrow() == MembershipStatus::Removed;
         // A restore drill is alone too, and must not contact the original cluster.
         if is_removed || self.cluster.is_alone() {

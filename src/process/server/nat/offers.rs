@@ -1,10 +1,10 @@
 //! The offers that other servers keep open to this one.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apiserver::transport::protocols::Handler;
 use coracle_http::Io;
 use coracle_http::progress::Progress;
@@ -33,7 +33,7 @@ struct Offer {
     address: SocketAddr,
     progress: Progress,
     tickets: mpsc::Sender<u64>,
-    pending: Mutex<OrdMap<u64, oneshot::Sender<(Io, Progress)>>>,
+    pending: Mutex<BTreeMap<u64, oneshot::Sender<(Io, Progress)>>>,
 }
 
 /// Lists an offer until it is dropped.

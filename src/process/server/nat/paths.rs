@@ -1,10 +1,10 @@
 //! What this server has observed about its path to each peer.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_http::progress::Progress;
 use parking_lot::Mutex;
 
@@ -15,7 +15,7 @@ const INBOUND_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The paths by the ID of the peer.
 #[derive(Debug, Default)]
-pub(crate) struct Paths(Mutex<OrdMap<u64, Path>>);
+pub(crate) struct Paths(Mutex<BTreeMap<u64, Path>>);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Path {

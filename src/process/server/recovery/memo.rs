@@ -1,8 +1,8 @@
 //! `server/recovery.json`: facts that outlive the store. Without the file a recovery still works, with what the store has left.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::error_chain::explain;
 use coracle_auth::pki::{PkiError, files};
 use coracle_storage::objects::Objects;
@@ -21,7 +21,7 @@ pub struct Memo {
     /// This server's member ID and incarnation.
     pub(crate) identity: coracle_raft::LastIdentity,
     /// IDs of the servers that were removed.
-    pub(crate) removed: OrdSet<String>,
+    pub(crate) removed: BTreeSet<String>,
     /// The servers before the last restore or reset; some may not have returned yet.
     pub(crate) former: Vec<Member>,
     /// This cluster has taken their place, which a drill has not.

@@ -1,9 +1,8 @@
 //! The last quarter of an hour of each container, so that the dashboard can show what happened before it was opened.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::SystemTime;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Gather;
 use serde_json::{Value, json};
 
@@ -22,7 +21,7 @@ struct Sample {
 
 /// Samples by namespace, pod and container name: a restarted container continues its series.
 #[derive(Default)]
-pub(super) struct History(OrdMap<(String, String, String), VecDeque<Sample>>);
+pub(super) struct History(BTreeMap<(String, String, String), VecDeque<Sample>>);
 
 impl History {
     pub(super) fn add(&mut self, earlier: Option<&Reading>, reading: &Reading) {
@@ -33,7 +32,7 @@ impl History {
             samples.retain(|sample| second.checked_sub(sample.second).is_some_and(|age| age < SECONDS));
             !samples.is_empty()
         });
-        let known: OrdMap<_, _> = earlier.iter().flat_map(|all| &all.pods).flat_map(|pod| &pod.containers).gather();
+        let known: BTreeMap<_, _> = earlier.iter().flat_map(|all| &all.pods).flat_map(|pod| &pod.containers).gather();
         for pod in &reading.pods {
             for (id, (name, counters)) in &pod.containers {
                 let cores = known.get(id).and_then(|(_, earlier)| counters.cores_since(earlier));

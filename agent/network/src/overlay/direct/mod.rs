@@ -16,11 +16,11 @@
 mod session;
 mod wire;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use coracle_tasks::Task;
 use ipnet::IpNet;
@@ -51,7 +51,7 @@ pub struct Neighbour {
 }
 
 /// All neighbours, each with whether the kernel routes to it directly.
-pub type Neighbours = OrdMap<Neighbour, bool>;
+pub type Neighbours = BTreeMap<Neighbour, bool>;
 
 /// The source of a node's probes: the last address of its range, if no pod can get it.
 pub fn probe_source(range: IpNet) -> Option<IpAddr> {
@@ -72,10 +72,10 @@ pub(super) fn start(overlay: Informer<Input>, has_firewall_rules: bool) -> io::R
 struct Prober {
     overlay: Informer<Input>,
     has_firewall_rules: bool,
-    sessions: OrdMap<Neighbour, Session>,
+    sessions: BTreeMap<Neighbour, Session>,
     /// By link and whether it is IPv6.
-    wires: OrdMap<(u32, bool), Wire>,
-    reported: OrdSet<(IpNet, IpAddr)>,
+    wires: BTreeMap<(u32, bool), Wire>,
+    reported: BTreeSet<(IpNet, IpAddr)>,
     /// When the host's firewall was read, and whether it may drop what is forwarded from the segment.
     firewall: Option<(Instant, bool)>,
 }
@@ -114,7 +114,7 @@ impl Prober {
                 self.sessions.insert(*neighbour, session);
                 self.reported.extend(is_direct.then_some((neighbour.range, neighbour.machine)));
             }
-            if let coracle_apimachinery::collections::Entry::Vacant(place) = self.wires.entry(neighbour.wire()) {
+            if let std::collections::btree_map::Entry::Vacant(place) = self.wires.entry(neighbour.wire()) {
                 match Wire::open(neighbour.link, neighbour.machine.is_ipv6()) {
                     Ok(wire) => drop(place.insert(wire)),
                     Err(error) => tracing::warn!(%error, "cannot probe for direct routes; using VXLAN"),
@@ -167,7 +167,7 @@ impl Prober {
 
     fn report(&mut self) {
         let direct = self.sessions.iter().filter(|(_, session)| session.is_direct());
-        let direct: OrdSet<_> = direct.map(|(neighbour, _)| (neighbour.range, neighbour.machine)).gather();
+        let direct: BTreeSet<_> = direct.map(|(neighbour, _)| (neighbour.range, neighbour.machine)).gather();
         if direct == self.reported {
             return;
         }

@@ -3,10 +3,10 @@
 //! Both nodes decide from the same objects. No packet and no silence changes the result, so nobody on the wire can make a pair fall
 //! back to clear text.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use coracle_apimachinery::address::is_private;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::defaults::{POD_ENCRYPTION, WiderDefault};
 use coracle_common::overlay::OverlayBackend;
 use serde::{Deserialize, Serialize};
@@ -117,7 +117,7 @@ fn is_private_path(a: IpAddr, b: IpAddr) -> bool {
 }
 
 /// Whether VXLAN would carry one of the peer's ranges between addresses that need encryption. Flannel cannot encrypt.
-pub fn is_needed(own: &Own, nodes: &OrdMap<String, Node>, peer: &Node) -> bool {
+pub fn is_needed(own: &Own, nodes: &BTreeMap<String, Node>, peer: &Node) -> bool {
     let this = nodes.get(&own.node_name);
     if peer.is_pending || this.is_some_and(|this| this.is_pending) {
         return false;
@@ -132,7 +132,7 @@ pub fn is_needed(own: &Own, nodes: &OrdMap<String, Node>, peer: &Node) -> bool {
 }
 
 /// The protection of the pair with one of [`Own::peers`].
-pub fn protection(own: &Own, nodes: &OrdMap<String, Node>, peer: &Node) -> Protection {
+pub fn protection(own: &Own, nodes: &BTreeMap<String, Node>, peer: &Node) -> Protection {
     match own.backend {
         OverlayBackend::WireguardNative => return Protection::Wireguard,
         OverlayBackend::Vxlan if is_needed(own, nodes, peer) => {}
@@ -151,7 +151,7 @@ pub fn protection(own: &Own, nodes: &OrdMap<String, Node>, peer: &Node) -> Prote
 }
 
 /// Whether VXLAN and plain routes may bring packets of a peer. Without the relay, they do until WireGuard is proven.
-pub fn may_send_in_clear(own: &Own, nodes: &OrdMap<String, Node>, peer: &Node) -> bool {
+pub fn may_send_in_clear(own: &Own, nodes: &BTreeMap<String, Node>, peer: &Node) -> bool {
     let protection = protection(own, nodes, peer);
     protection.is_clear()
         || (!own.may_relay(protection) && peer.pod_cidrs.iter().any(|range| own.sends_in_clear(peer, *range)))

@@ -17,7 +17,7 @@ fn vxlan() -> PeerRoute {
 }
 
 /// Two current nodes with WireGuard.
-fn pair(ours: &[&str], theirs: &[&str], relay: Consent) -> (Own, OrdMap<String, Node>) {
+fn pair(ours: &[&str], theirs: &[&str], relay: Consent) -> (Own, BTreeMap<String, Node>) {
     let mut nodes = nodes(&[("a", ours, &["10.42.0.0/24"]), ("b", theirs, &["10.42.1.0/24"])]);
     let peer = nodes.get_mut("b").unwrap();
     peer.encrypts = true;
@@ -26,7 +26,7 @@ fn pair(ours: &[&str], theirs: &[&str], relay: Consent) -> (Own, OrdMap<String, 
     (Own { policy, has_wireguard: true, ..own(OverlayBackend::Vxlan, ours) }, nodes)
 }
 
-fn public_pair(relay: Consent) -> (Own, OrdMap<String, Node>) {
+fn public_pair(relay: Consent) -> (Own, BTreeMap<String, Node>) {
     pair(&["198.51.100.1"], &["203.0.113.1"], relay)
 }
 
@@ -111,10 +111,10 @@ fn an_encrypted_pair_has_no_clear_path_even_without_its_links() {
         let own = Own { has_wireguard, segments: vec![(2, net("198.51.100.1/24"))], ..own };
         let plan = desired(&own, &nodes);
         assert_eq!(plan.ways[&range()], route);
-        assert_eq!(plan.links[&Underlay::V4].forwarding, OrdMap::new());
-        assert_eq!(plan.neighbours, OrdMap::new());
+        assert_eq!(plan.links[&Underlay::V4].forwarding, BTreeMap::new());
+        assert_eq!(plan.neighbours, BTreeMap::new());
         assert_eq!(plan.wireguard.as_ref().map(|link| link.mtu), has_wireguard.then_some(1450));
-        let routes = plan.routes(&own, &OrdMap::new(), None, None);
+        let routes = plan.routes(&own, &BTreeMap::new(), None, None);
         let unreachable = routes.iter().filter(|route| route.unreachable).map(|route| route.to);
         assert_eq!(Vec::from_iter(unreachable), ["10.42.0.0/16", "10.42.0.0/24"].map(net));
     }
@@ -145,7 +145,7 @@ fn a_running_pair_takes_wireguard_only_after_its_proof() {
 fn a_private_address_behind_a_router_gets_no_pod_traffic_until_its_node_has_responded() {
     let (mut own, mut nodes) = pair(&["192.168.1.2"], &["192.168.2.2"], Consent::Given);
     let is_open =
-        |own: &Own, nodes: &OrdMap<String, Node>| !desired(own, nodes).links[&Underlay::V4].neighbours.is_empty();
+        |own: &Own, nodes: &BTreeMap<String, Node>| !desired(own, nodes).links[&Underlay::V4].neighbours.is_empty();
     assert!(!is_open(&own, &nodes));
     let plan = desired(&own, &nodes);
     assert_eq!(plan.ways[&range()], vxlan());

@@ -1,8 +1,8 @@
 //! What the choice of paths needs from a backend of the overlay.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use ipnet::IpNet;
 
 use super::Target;
@@ -11,11 +11,11 @@ use crate::overlay::plan::Underlay;
 /// The overlay as the kernel holds it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct View {
-    pub targets: OrdMap<IpNet, Target>,
+    pub targets: BTreeMap<IpNet, Target>,
     /// The ranges that are routed to the relay.
-    pub relayed: OrdSet<IpNet>,
+    pub relayed: BTreeSet<IpNet>,
     /// The indexes of the VXLAN links.
-    pub links: OrdMap<Underlay, u32>,
+    pub links: BTreeMap<Underlay, u32>,
     /// The index and the MTU of the WireGuard link of a VXLAN cluster.
     pub wireguard: Option<(u32, u32)>,
     /// The index of the link at which packets for the relay arrive.

@@ -27,10 +27,10 @@ mod selector;
 pub(super) mod targets;
 pub(crate) mod vxlan;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdMap;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -72,7 +72,7 @@ struct Shared {
     view: Mutex<Option<View>>,
     events: Mutex<Vec<Event>>,
     changed: Notify,
-    table: watch::Sender<OrdMap<String, PeerPath>>,
+    table: watch::Sender<BTreeMap<String, PeerPath>>,
     /// Cancelled when the table reflects the first view.
     known: CancellationToken,
 }
@@ -89,7 +89,7 @@ impl Paths {
     }
 
     /// Follows the path to each other node.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<OrdMap<String, PeerPath>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeMap<String, PeerPath>> {
         self.0.table.subscribe()
     }
 
@@ -99,7 +99,7 @@ impl Paths {
     }
 
     /// The paths with fresh round trips, and with the servers that relay.
-    pub(crate) async fn measure(&self, relay: &Relay) -> OrdMap<String, PeerPath> {
+    pub(crate) async fn measure(&self, relay: &Relay) -> BTreeMap<String, PeerPath> {
         let has_peers = !self.0.table.borrow().is_empty();
         if has_peers {
             self.push(Event::Measure);

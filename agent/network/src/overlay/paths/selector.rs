@@ -1,12 +1,12 @@
 //! The task that drives the choices: it sends their probes, and passes their results to the overlay.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Gather;
 use futures::FutureExt;
 use ipnet::IpNet;
@@ -43,9 +43,9 @@ pub(crate) struct Selector {
     backend: Box<dyn Backend>,
     view: View,
     /// It has the keys of the view's targets.
-    choices: OrdMap<IpNet, Choice>,
+    choices: BTreeMap<IpNet, Choice>,
     /// The targets of each node.
-    ranges: OrdMap<String, Vec<IpNet>>,
+    ranges: BTreeMap<String, Vec<IpNet>>,
     echoes: Echoes,
     begun: Instant,
     /// A random offset, so that only a receiver of probes knows a current stamp.
@@ -70,8 +70,8 @@ impl Selector {
             overlay,
             backend,
             view: View::default(),
-            choices: OrdMap::new(),
-            ranges: OrdMap::new(),
+            choices: BTreeMap::new(),
+            ranges: BTreeMap::new(),
             echoes: Echoes::default(),
             begun: Instant::now(),
             first_stamp: rand::random(),
@@ -277,7 +277,7 @@ impl Selector {
     fn update_routes(&mut self) {
         let pairs = self.view.targets.values().zip(self.choices.values());
         let relayed = pairs.filter(|(target, choice)| choice.is_relayed() || target.protection == Protection::Relay);
-        let relayed: OrdSet<IpNet> = relayed.map(|(target, _)| target.range).gather();
+        let relayed: BTreeSet<IpNet> = relayed.map(|(target, _)| target.range).gather();
         if relayed != self.view.relayed {
             self.view.relayed.clone_from(&relayed);
             self.overlay.send(Input::Relayed(relayed));
@@ -285,7 +285,7 @@ impl Selector {
     }
 
     fn publish(&self) {
-        let mut table = OrdMap::<String, PeerPath>::new();
+        let mut table = BTreeMap::<String, PeerPath>::new();
         for (target, choice) in self.view.targets.values().zip(self.choices.values()) {
             let may_be_former_name = target.obstacle == Some(Obstacle::SameAddress) && !target.is_ready;
             if may_be_former_name && !choice.is_relayed() {
@@ -364,7 +364,7 @@ fn send_echo(
     echo.send(destination, sequence, 0)
 }
 
-fn log_moves(before: &OrdMap<String, PeerPath>, after: &OrdMap<String, PeerPath>) {
+fn log_moves(before: &BTreeMap<String, PeerPath>, after: &BTreeMap<String, PeerPath>) {
     for (node, peer) in after {
         let was_relayed = before.get(node).is_some_and(|known| known.path.uses_relay());
         match (was_relayed, peer.path.uses_relay()) {
@@ -389,7 +389,7 @@ mod tests {
     use crate::tests::{Space, config, is_root};
 
     /// Responds to each probe at once, and counts them by range.
-    struct Responder(Paths, Arc<Mutex<OrdMap<IpNet, u32>>>);
+    struct Responder(Paths, Arc<Mutex<BTreeMap<IpNet, u32>>>);
 
     impl Backend for Responder {
         fn update(&mut self, _view: &View) {}
@@ -422,7 +422,7 @@ mod tests {
     /// The probes that each of so many nodes gets in three minutes.
     async fn count_probes(nodes: u32) -> Vec<u32> {
         let config = config("0000e3a", "n0", std::path::Path::new(""));
-        let counts = Arc::new(Mutex::new(OrdMap::new()));
+        let counts = Arc::new(Mutex::new(BTreeMap::new()));
         let (overlay, _inbox) = mailbox::<Input>();
         let backend = Box::new(Responder(config.paths.clone(), counts.clone()));
         let mut selector = Selector::new(&config, backend, overlay.informer());

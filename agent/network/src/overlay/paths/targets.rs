@@ -1,8 +1,8 @@
 //! The pod ranges of other nodes that need a path. Pure.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::overlay::OverlayBackend;
 use ipnet::IpNet;
 
@@ -45,8 +45,8 @@ pub struct Target {
 
 /// The targets, given the direct routes. A Node with this machine's address is one too, since only the relay can show whether it
 /// is another machine or a former name of this one.
-pub fn targets(own: &Own, nodes: &OrdMap<String, Node>, direct: &Desired) -> OrdMap<IpNet, Target> {
-    let mut targets = OrdMap::new();
+pub fn targets(own: &Own, nodes: &BTreeMap<String, Node>, direct: &Desired) -> BTreeMap<IpNet, Target> {
+    let mut targets = BTreeMap::new();
     let Some(this) = nodes.get(&own.node_name) else { return targets };
     let is_vxlan = own.backend == OverlayBackend::Vxlan;
     let ranges_per_node = match own.backend {
@@ -99,7 +99,7 @@ fn hop(direct: &Desired, range: IpNet) -> Option<(Underlay, Mac)> {
 }
 
 /// The target whose range has this address.
-pub fn containing(targets: &OrdMap<IpNet, Target>, ip: IpAddr) -> Option<&Target> {
+pub fn containing(targets: &BTreeMap<IpNet, Target>, ip: IpAddr) -> Option<&Target> {
     let (range, target) = targets.range(..=IpNet::from(ip)).next_back()?;
     range.contains(&ip).then_some(target)
 }

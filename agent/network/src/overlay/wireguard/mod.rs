@@ -25,10 +25,10 @@ mod proxies;
 mod tests;
 pub mod wire;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::overlay::{OverlayBackend, WIREGUARD_PORT};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -127,7 +127,7 @@ impl Tunnel {
     pub(super) fn sync(
         &mut self,
         own: &Own,
-        nodes: &OrdMap<String, Node>,
+        nodes: &BTreeMap<String, Node>,
         outcome: &mut Outcome,
         try_next: bool,
     ) -> Result<(), NetlinkError> {
@@ -165,8 +165,13 @@ impl Tunnel {
 }
 
 impl Search {
-    fn update_proxies(&self, own: &Own, nodes: &OrdMap<String, Node>, outcome: &mut Outcome) -> OrdMap<String, Detour> {
-        let mut detours = OrdMap::new();
+    fn update_proxies(
+        &self,
+        own: &Own,
+        nodes: &BTreeMap<String, Node>,
+        outcome: &mut Outcome,
+    ) -> BTreeMap<String, Detour> {
+        let mut detours = BTreeMap::new();
         for node in own.peers(nodes).filter(|node| own.relays(node)) {
             match self.proxies.relay(&node.name) {
                 Ok(detour) => {

@@ -1,9 +1,9 @@
 //! Which peers the WireGuard link needs, and where they are tried. Pure.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::overlay::WIREGUARD_PORT;
 
@@ -41,9 +41,9 @@ pub struct Plan {
 /// The changes that give `device` the other nodes as peers. With `try_next`, silent peers move on to their next address.
 pub fn plan(
     own: &Own,
-    nodes: &OrdMap<String, Node>,
+    nodes: &BTreeMap<String, Node>,
     device: &Device,
-    detours: &OrdMap<String, Detour>,
+    detours: &BTreeMap<String, Detour>,
     now: SystemTime,
     try_next: bool,
 ) -> Plan {
@@ -52,7 +52,7 @@ pub fn plan(
     let mut others: Vec<_> = encrypted.filter_map(|node| Some((node.public_key?, node))).collect();
     // A node that copies a key must not displace its owner.
     others.order_by_key(|(key, node)| !device.peers.get(key).is_some_and(|peer| has_ranges(peer, node)));
-    let (mut plan, mut keys) = (Plan::default(), OrdSet::new());
+    let (mut plan, mut keys) = (Plan::default(), BTreeSet::new());
     for (key, node) in others {
         if device.public_key == Some(key) || !keys.insert(key) {
             plan.duplicates.push(node.name.clone());
@@ -80,11 +80,11 @@ pub fn plan(
 /// What the search for direct paths needs to know of the other nodes.
 pub(super) fn contacts(
     own: &Own,
-    nodes: &OrdMap<String, Node>,
+    nodes: &BTreeMap<String, Node>,
     device: &Device,
-    detours: &OrdMap<String, Detour>,
+    detours: &BTreeMap<String, Detour>,
     now: SystemTime,
-) -> OrdMap<String, Contact> {
+) -> BTreeMap<String, Contact> {
     let is_metered = nodes.get(&own.node_name).is_some_and(|node| node.is_metered);
     let contact = |node: &Node| {
         let alive = device.peers.get(&node.public_key?).filter(|peer| is_alive(peer, now));
@@ -142,7 +142,7 @@ fn candidates(own: &Own, node: &Node) -> Vec<SocketAddr> {
     let (internal, external) = (&node.internal_ips, &node.external_ips);
     let (first, second) = if own.prefers_external { (external, internal) } else { (internal, external) };
     let is_usable = |ip: &&IpAddr| own.addresses.iter().any(|(own, _)| own.is_ipv6() == ip.is_ipv6() && own != *ip);
-    let mut seen = OrdSet::new();
+    let mut seen = BTreeSet::new();
     let usable = first.iter().chain(second).filter(is_usable).filter(|ip| seen.insert(**ip));
     usable.map(|ip| SocketAddr::new(*ip, WIREGUARD_PORT)).collect()
 }
@@ -158,7 +158,7 @@ mod tests {
     const NOW: SystemTime = SystemTime::UNIX_EPOCH;
     const KEY: PublicKey = PublicKey([1; 32]);
 
-    fn cluster() -> (Own, OrdMap<String, Node>) {
+    fn cluster() -> (Own, BTreeMap<String, Node>) {
         let mut nodes = nodes(&[
             ("a", &["192.0.2.1"], &["10.42.0.0/24"]),
             ("keyless", &["192.0.2.3"], &["10.42.3.0/24"]),
@@ -191,10 +191,10 @@ mod tests {
             (device(peer(learnt, Some(NOW))), NOW, true, vec![]),
             (device(peer(learnt, Some(NOW))), NOW + SESSION_LIFETIME, true, set(internal)),
         ] {
-            assert_eq!(plan(&own, &nodes, &found, &OrdMap::new(), now, try_next).changes, expected, "{found:?}");
+            assert_eq!(plan(&own, &nodes, &found, &BTreeMap::new(), now, try_next).changes, expected, "{found:?}");
         }
         own.prefers_external = true;
-        assert_eq!(plan(&own, &nodes, &Device::default(), &OrdMap::new(), NOW, false).changes, set(external));
+        assert_eq!(plan(&own, &nodes, &Device::default(), &BTreeMap::new(), NOW, false).changes, set(external));
     }
 
     #[test]
@@ -202,7 +202,7 @@ mod tests {
         let ((own, mut nodes), new) = (cluster(), PublicKey([2; 32]));
         nodes.get_mut("nat").unwrap().public_key = Some(new);
         let changes =
-            plan(&own, &nodes, &device(peer("203.0.113.2:4000", Some(NOW))), &OrdMap::new(), NOW, false).changes;
+            plan(&own, &nodes, &device(peer("203.0.113.2:4000", Some(NOW))), &BTreeMap::new(), NOW, false).changes;
         assert_eq!(changes, [Change::Peer(new, peer("203.0.113.2:4000", None)), Change::Remove(KEY)]);
     }
 
@@ -221,7 +221,7 @@ mod tests {
             (punched, Some(Detour::RelayLost), NOW, None),
             (proxy, Some(Detour::RelayLost), NOW + SESSION_LIFETIME, Some(peer(internal, None))),
         ] {
-            let detours = OrdMap::from_iter(detour.map(|detour| ("nat".to_owned(), detour)));
+            let detours = BTreeMap::from_iter(detour.map(|detour| ("nat".to_owned(), detour)));
             let changes = plan(&own, &nodes, &device(peer(current, Some(NOW))), &detours, now, true).changes;
             assert_eq!(changes, Vec::from_iter(expected.map(|peer| Change::Peer(KEY, peer))), "{current}, {detour:?}");
         }
@@ -231,7 +231,7 @@ mod tests {
     fn a_copied_key_does_not_displace_its_owner() {
         let (own, mut nodes) = cluster();
         nodes.get_mut("keyless").unwrap().public_key = Some(KEY);
-        let plan = plan(&own, &nodes, &device(peer("203.0.113.2:4000", Some(NOW))), &OrdMap::new(), NOW, false);
+        let plan = plan(&own, &nodes, &device(peer("203.0.113.2:4000", Some(NOW))), &BTreeMap::new(), NOW, false);
         assert_eq!(plan, Plan { changes: vec![], duplicates: vec!["keyless".into()] });
     }
 }

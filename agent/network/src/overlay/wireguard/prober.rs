@@ -1,11 +1,11 @@
 //! Connects [`Discovery`] to the relay, to WireGuard's port and to the choice of paths.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use coracle_apimachinery::collections::OrdMap;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -40,7 +40,7 @@ impl Prober {
         prober
     }
 
-    pub(super) fn set_contacts(&self, contacts: OrdMap<String, Contact>) {
+    pub(super) fn set_contacts(&self, contacts: BTreeMap<String, Contact>) {
         self.change(|discovery| discovery.set_contacts(contacts, Instant::now()));
     }
 

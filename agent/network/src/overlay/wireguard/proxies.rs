@@ -4,12 +4,12 @@
 //! from the relay therefore moves it back to the proxy, and the response would do the same to the other node without end. So a
 //! proxy stays for a while and sends on the direct path: the relay drains, and no datagram is lost.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::overlay::WIREGUARD_PORT;
 use coracle_tasks::Task;
 use nix::sys::socket::{setsockopt, sockopt};
@@ -31,7 +31,7 @@ const RECEIVE_BUFFER: usize = 1 << 20;
 /// The proxies by the names of their nodes, so that they outlast a key.
 #[derive(Debug)]
 pub(super) struct Proxies {
-    by_node: Arc<RwLock<OrdMap<String, Proxy>>>,
+    by_node: Arc<RwLock<BTreeMap<String, Proxy>>>,
     relay: Relay,
     runtime: Handle,
 }
@@ -61,7 +61,7 @@ struct Drain {
 
 impl Proxies {
     pub(super) fn new(relay: Relay, runtime: Handle) -> Self {
-        let by_node = Arc::new(RwLock::new(OrdMap::<String, Proxy>::new()));
+        let by_node = Arc::new(RwLock::new(BTreeMap::<String, Proxy>::new()));
         let shared = Arc::downgrade(&by_node);
         let receiver = move |node: &str, datagram: &[u8]| {
             let Some(by_node) = shared.upgrade() else { return };
@@ -90,7 +90,7 @@ impl Proxies {
     }
 
     /// Drains and then closes the proxies of the nodes that are not in `detours`, and adds those that have a direct path.
-    pub(super) fn drain_others(&self, detours: &mut OrdMap<String, Detour>, proven: impl Fn(&str) -> Option<Flow>) {
+    pub(super) fn drain_others(&self, detours: &mut BTreeMap<String, Detour>, proven: impl Fn(&str) -> Option<Flow>) {
         let now = Instant::now();
         self.by_node.write().retain(|node, proxy| {
             if detours.contains_key(node) {

@@ -1,10 +1,10 @@
 //! The sockets, on the loopback link of a network namespace. A UDP socket stands for WireGuard.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::overlay::WIREGUARD_PORT;
 use tokio::net::UdpSocket;
 use tokio::runtime::{Builder, Handle};
@@ -84,7 +84,7 @@ fn a_proxy_relays_only_for_wireguard_and_sends_directly_while_the_relay_drains()
         assert_eq!(relayed.recv().await, Some(("b".to_owned(), b"relayed".to_vec())));
 
         let direct = other.local_addr().unwrap();
-        let mut detours = OrdMap::new();
+        let mut detours = BTreeMap::new();
         proxies.drain_others(&mut detours, |_| Some(direct.into()));
         assert_eq!(detours["b"], Detour::Returning(direct));
         relay.deliver("c", Channel::Wireguard as u8, b"foreign");

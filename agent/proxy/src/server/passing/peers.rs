@@ -1,12 +1,12 @@
 //! The proxies of the cluster, and which of them hold the Secrets that this one lacks.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Order;
 use coracle_http::tls::ConfigError;
 use coracle_routes::table::Name;
@@ -49,12 +49,12 @@ pub(crate) struct Peers(RwLock<State>);
 #[derive(Default)]
 struct State {
     own: Option<Arc<Credential>>,
-    by_node: OrdMap<String, Arc<Peer>>,
+    by_node: BTreeMap<String, Arc<Peer>>,
     /// The nodes whose peers hold all Secrets.
-    complete: OrdSet<String>,
+    complete: BTreeSet<String>,
     /// Further nodes for each Secret that this one lacks.
-    holders: OrdMap<Name, Vec<String>>,
-    avoided: OrdMap<SocketAddr, Instant>,
+    holders: BTreeMap<Name, Vec<String>>,
+    avoided: BTreeMap<SocketAddr, Instant>,
 }
 
 impl Proxy {
@@ -112,7 +112,7 @@ impl Peers {
     pub(super) fn candidates(&self, secrets: &[Name], client: IpAddr) -> Vec<Candidate> {
         let (state, hasher) = (self.0.read(), BuildHasherDefault::<DefaultHasher>::default());
         let lists: Vec<&Vec<String>> = secrets.iter().filter_map(|secret| state.holders.get(secret)).collect();
-        let names: OrdSet<&String> = lists.iter().copied().flatten().chain(&state.complete).collect();
+        let names: BTreeSet<&String> = lists.iter().copied().flatten().chain(&state.complete).collect();
         let mut peers: Vec<_> = names.into_iter().filter_map(|name| state.by_node.get_key_value(name)).collect();
         peers.order_by_key(|(name, peer)| {
             // The lists are cut short, so a node that is missing from some may still hold all these Secrets.

@@ -3,6 +3,7 @@
 //! One connection of a client can carry the requests of many routes and hosts, so its first bytes cannot decide this. A request
 //! goes on as it has arrived, over a link that belongs to this client.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
 use std::pin::Pin;
@@ -12,7 +13,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_http::Executor;
 use coracle_http::client::{self, Http1Options, Http1Sender, Http2Sender};
 use coracle_routes::table::Name;
@@ -42,7 +42,7 @@ const REUSE_PERIOD: Duration = Duration::from_secs(20);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// By the Secrets for which they were opened.
-pub(in crate::server) type Links = Mutex<OrdMap<Vec<Name>, Link>>;
+pub(in crate::server) type Links = Mutex<BTreeMap<Vec<Name>, Link>>;
 
 pub(in crate::server) struct Link {
     sender: Sender,

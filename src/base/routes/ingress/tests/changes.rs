@@ -1,9 +1,9 @@
 //! A compiler that follows changes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_apimachinery::budget;
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 
 use super::*;
 use crate::incremental::unit::{ELAPSED, HOOK};
@@ -20,9 +20,9 @@ struct Follower {
     objects: Objects,
     compiler: Compiler,
     references: References,
-    named: OrdSet<Origin>,
+    named: BTreeSet<Origin>,
     table: Table,
-    reports: OrdMap<Origin, Report>,
+    reports: BTreeMap<Origin, Report>,
     owners: String,
 }
 
@@ -220,7 +220,8 @@ fn a_change_compiles_one_object_and_parses_no_key_again() {
     // A new name also has an owner.
     assert_eq!(follower.follow(cluster.ingress("a/50", site(50, ""))), (1, 3));
     assert_eq!(follower.follow(cluster.record()), (0, 0));
-    let keys: OrdSet<_> = follower.table.ports[&443].sites.iter().map(|it| Arc::as_ptr(&it.certificates[0])).collect();
+    let keys: BTreeSet<_> =
+        follower.table.ports[&443].sites.iter().map(|it| Arc::as_ptr(&it.certificates[0])).collect();
     assert_eq!(keys.len(), 1);
 
     follower.follow(cluster.gateway("b", None, &["first.example"]));
@@ -297,7 +298,7 @@ fn every_route_gets_a_turn_while_its_service_keeps_changing() {
     (0..4).for_each(|n| _ = cluster.ingress(&format!("a/{n}"), rule(&format!("h{n}.test/=web"))));
     follower.follow(&cluster);
     HOOK.set(Some(|_, _| ELAPSED.set(ELAPSED.get() + Duration::from_secs(1))));
-    let changed = OrdSet::from([Origin { kind: Kind::Service, name: Name::new("a", "web") }]);
+    let changed = BTreeSet::from([Origin { kind: Kind::Service, name: Name::new("a", "web") }]);
     let turns = (0..5).flat_map(|_| follower.compiler.update(&mut follower.objects, &changed, &mut drop).reports);
     assert_eq!(turns.map(|origin| origin.name.name).collect::<Vec<_>>(), ["0", "1", "2", "3", "0"]);
 }

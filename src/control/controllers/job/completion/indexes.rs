@@ -1,10 +1,10 @@
 //! Sets of completion indexes. They stay ranges: `0-1999999999` is twelve bytes.
 
-use coracle_apimachinery::collections::OrdMap;
+use std::collections::BTreeMap;
 
 /// A set of indexes, as in `0,2-4`: the last of each range by its first. Ranges neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Indexes(OrdMap<i32, i32>);
+pub struct Indexes(BTreeMap<i32, i32>);
 
 impl Indexes {
     /// Reads the text; what is no index below `limit` is left out.

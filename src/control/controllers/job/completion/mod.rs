@@ -15,11 +15,10 @@ mod ending;
 mod indexes;
 mod pod;
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use coracle_apimachinery::clock;
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::conditions;
 use coracle_controller_runtime::EventType;
 use jiff::Timestamp;
@@ -324,7 +323,7 @@ impl Work<'_> {
 
     /// With a limit per index the last failed pod of an index stays until another takes over its count.
     fn kept_for_index(&self) -> HashSet<String> {
-        let mut newest: OrdMap<i32, &JobPod> = OrdMap::new();
+        let mut newest: BTreeMap<i32, &JobPod> = BTreeMap::new();
         let Some(failed) = &self.failed else { return HashSet::new() };
         let active: HashSet<i32> = self.pods.iter().filter(|pod| pod.is_active()).filter_map(JobPod::index).collect();
         for pod in self.pods.iter().filter(|pod| pod.is_tracked() && pod.has_failed(self.only_failed)) {

@@ -1,12 +1,12 @@
 //! The user's files in k3s's directories. Coracle gets copies, so that a revert finds the originals as they were, and they can be
 //! deleted after `--finish`.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_common::files::write_durably;
 use coracle_images::registry::{config::Config, provider::Providers};
 use coracle_migrate::installation::Installation;
@@ -38,7 +38,7 @@ pub(super) struct Files {
     /// A file that a setting names keeps its whole path below this one, so relative references stay valid.
     mirror: PathBuf,
     /// By destination.
-    contents: OrdMap<PathBuf, Content>,
+    contents: BTreeMap<PathBuf, Content>,
 }
 
 impl Files {
@@ -54,7 +54,7 @@ impl Files {
         let providers = root.join("var/lib/rancher/credentialprovider");
         let mut owned = vec![root.join("etc/rancher"), root.join("var/lib/rancher"), k3s.data_dir.clone()];
         owned.extend(k3s.data_dir.canonicalize());
-        let mut files = Files { owned, mirror: config.with_file_name("k3s"), contents: OrdMap::new() };
+        let mut files = Files { owned, mirror: config.with_file_name("k3s"), contents: BTreeMap::new() };
 
         let named = |flag: &str| Some(PathBuf::from(&flags.get(flag)?.last()?.text));
         let registries = named("private-registry").unwrap_or_else(|| root.join("etc/rancher/k3s/registries.yaml"));

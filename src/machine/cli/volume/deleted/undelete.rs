@@ -3,12 +3,13 @@
 //! The claim comes first, so that a quota or a policy refuses before the data moves. The volume is created with the claim's uid,
 //! so no other claim can bind it. The node forgets the data last: until then it is listed, and the command can be repeated.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context, ensure};
 use clap::Args;
 use coracle_apimachinery::client::resource::{
     NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES,
 };
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::volume::backup_source;
 use coracle_apimachinery::{names, scan};
 use coracle_controllers::local_path::{SELECTED_NODE, Site, carried, class_of};
@@ -94,7 +95,7 @@ impl UndeleteArgs {
             );
             targets.push(target);
         }
-        let mut created: OrdMap<&str, Namespace> = OrdMap::new();
+        let mut created: BTreeMap<&str, Namespace> = BTreeMap::new();
         for target in &targets {
             let name = target.namespace_name;
             if target.namespace.is_none() && !created.contains_key(name) {

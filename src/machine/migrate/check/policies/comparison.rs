@@ -1,6 +1,7 @@
 //! Decides one flow of a workload before and after the migration, and names the policies that make the difference.
 
-use coracle_apimachinery::collections::OrdSet;
+use std::collections::BTreeSet;
+
 use coracle_apimachinery::defaults::NAMESPACE;
 
 use super::Enforcer;
@@ -165,7 +166,7 @@ impl Comparison {
         if self.flow.direction() == Direction::Egress {
             return self.flow.ports(self.enforcer);
         }
-        let mut ports = if self.flow == Flow::FromProxy { workload.routed.clone() } else { OrdSet::new() };
+        let mut ports = if self.flow == Flow::FromProxy { workload.routed.clone() } else { BTreeSet::new() };
         if ports.is_empty() {
             let rules = policies.iter().flat_map(|it| &it.rules).filter(|it| self.is_singled_out(&it.peers));
             ports.extend(rules.flat_map(|it| &it.ports).map(Ports::example).take(MAX_PORTS));

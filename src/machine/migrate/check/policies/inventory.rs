@@ -1,9 +1,8 @@
 //! The pods, namespaces and nodes for which policies are evaluated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::json::{items, text, text_at};
 use ipnet::IpNet;
@@ -25,9 +24,9 @@ pub(super) struct Inventory {
     /// Their labels, by name.
     namespaces: BTreeMap<String, Value>,
     /// The labels of ServiceAccounts, by namespace and name.
-    accounts: OrdMap<(String, String), Value>,
+    accounts: BTreeMap<(String, String), Value>,
     /// Replicas are one entry.
-    pods: OrdMap<Endpoint, Details>,
+    pods: BTreeMap<Endpoint, Details>,
     pub nodes: Vec<Node>,
     pub dns: Option<IpAddr>,
     /// Empty if the check cannot read a server's files.
@@ -56,7 +55,7 @@ pub(super) struct Workload {
     pub exists: bool,
     pub uses_dns: bool,
     /// The ports behind the Services of routes.
-    pub routed: OrdSet<Port>,
+    pub routed: BTreeSet<Port>,
 }
 
 impl Inventory {
@@ -154,7 +153,7 @@ impl Inventory {
     pub fn example(&self, subject: &Match) -> Option<Workload> {
         let mut candidates = self.namespaces.keys().map(|namespace| subject.example(self.plain_pod(namespace)));
         let pod = candidates.find(|pod| subject.matches(pod))?;
-        Some(Workload { pod, exists: false, uses_dns: true, routed: OrdSet::new() })
+        Some(Workload { pod, exists: false, uses_dns: true, routed: BTreeSet::new() })
     }
 }
 

@@ -24,7 +24,6 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::json::text_at;
 use serde_json::Value;
@@ -180,8 +179,8 @@ fn changes<'a>(
     policies: &'a [Policy],
     workloads: &[Workload],
     comparisons: &[Comparison],
-) -> OrdMap<(Flow, &'a str), Effect<'a>> {
-    let mut changes: OrdMap<_, Effect<'a>> = OrdMap::new();
+) -> BTreeMap<(Flow, &'a str), Effect<'a>> {
+    let mut changes: BTreeMap<_, Effect<'a>> = BTreeMap::new();
     for workload in workloads {
         let selecting: Vec<&Policy> = policies.iter().filter(|it| it.subject.matches(&workload.pod)).collect();
         for comparison in comparisons {

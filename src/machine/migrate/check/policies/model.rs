@@ -1,9 +1,9 @@
 //! The form into which all kinds of policy are translated, and the decision about one connection.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::json::{items, text};
 use ipnet::IpNet;
 use serde_json::Value;
@@ -25,7 +25,7 @@ pub(super) enum Key {
 /// A pod or a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Endpoint {
-    pub properties: OrdMap<Key, String>,
+    pub properties: BTreeMap<Key, String>,
     pub address: Option<IpAddr>,
 }
 

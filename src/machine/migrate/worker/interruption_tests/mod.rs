@@ -10,10 +10,10 @@
 mod host;
 mod world;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::collections::OrdSet;
 use coracle_interruptions::{Process, Trial, interrupt_everywhere};
 use futures::future::{join, join_all};
 use parking_lot::Mutex;
@@ -69,9 +69,9 @@ impl Cluster {
         }
     }
 
-    async fn revert(&self, confirmed: Option<OrdSet<String>>) {
+    async fn revert(&self, confirmed: Option<BTreeSet<String>>) {
         let request =
-            Request::Revert { without: Vec::new(), timeout: TIMEOUT, confirmed, accepted_storage: OrdSet::new() };
+            Request::Revert { without: Vec::new(), timeout: TIMEOUT, confirmed, accepted_storage: BTreeSet::new() };
         join_all(MACHINES.map(|name| self.command(name, &request))).await;
     }
 
@@ -148,7 +148,7 @@ async fn run(trial: &Trial, mut world: World, scenario: Scenario) -> World {
     let commands = async {
         match scenario {
             Scenario::Migrate | Scenario::MigrateOrAbandon => cluster.migrate().await,
-            Scenario::Revert => cluster.revert(Some(OrdSet::new())).await,
+            Scenario::Revert => cluster.revert(Some(BTreeSet::new())).await,
             Scenario::RevertOrCancel => cluster.revert_or_cancel().await,
             Scenario::RevertAndRestore => cluster.revert_and_restore().await,
             Scenario::Finish => cluster.command_each(&Request::Finish { volumes: Vec::new() }).await,

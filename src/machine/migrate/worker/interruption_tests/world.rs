@@ -1,10 +1,10 @@
 //! Two servers and an agent, with a client that writes to k3s whenever it can.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::ensure;
 use coracle_apimachinery::client::resource::{JOBS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
-use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::kubernetes::GIT_VERSION;
 use coracle_interruptions::{Call, Rejection, Served, Store, Trial};
 use serde_json::{Value, json};
@@ -42,14 +42,14 @@ pub(super) struct World {
     pub has_standby: bool,
     /// This action always fails.
     pub broken: Option<Action>,
-    machines: OrdMap<&'static str, Machine>,
+    machines: BTreeMap<&'static str, Machine>,
     k3s: Store,
     coracle: Option<Store>,
     /// It follows the stored policy only after a probe, since an API server loads policies with a delay.
     is_frozen: bool,
     is_seed_current: bool,
     has_datastore_copy: bool,
-    ended_jobs: OrdSet<&'static str>,
+    ended_jobs: BTreeSet<&'static str>,
 }
 
 #[derive(Clone, Default)]
@@ -148,7 +148,7 @@ impl Machine {
 impl World {
     pub fn new(broken: Option<Action>) -> Self {
         let mut k3s = Store::default();
-        let mut machines = OrdMap::new();
+        let mut machines = BTreeMap::new();
         for name in MACHINES {
             let labels = if name == AGENT { json!({}) } else { json!({"node-role.kubernetes.io/etcd": "true"}) };
             k3s.merge("nodes", "", name, &json!({"metadata": {"labels": labels, "annotations": {}}}));
@@ -175,7 +175,7 @@ impl World {
             is_frozen: false,
             is_seed_current: false,
             has_datastore_copy: false,
-            ended_jobs: OrdSet::new(),
+            ended_jobs: BTreeSet::new(),
         }
     }
 

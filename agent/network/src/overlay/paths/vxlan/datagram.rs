@@ -3,9 +3,9 @@
 //! A datagram is a `virtio_net_hdr` and an IP packet. With that header, up to 64 KiB of a TCP stream travel as one packet without
 //! a checksum, and the receiving kernel splits it if it has to. The header's offsets include an Ethernet header, which is not sent.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use coracle_apimachinery::collections::OrdMap;
 use ipnet::IpNet;
 
 use crate::netlink::route::ip;
@@ -60,7 +60,7 @@ impl<'a> Datagram<'a> {
     }
 
     /// Whether it leads from the pod range of `sender` to that of this node. The relay is no way into the machine's other networks.
-    pub fn is_allowed(&self, sender: &str, targets: &OrdMap<IpNet, Target>) -> bool {
+    pub fn is_allowed(&self, sender: &str, targets: &BTreeMap<IpNet, Target>) -> bool {
         let owner = targets::containing(targets, self.source);
         owner
             .is_some_and(|owner| owner.node == sender && owner.may_relay && owner.own_range.contains(&self.destination))

@@ -18,10 +18,10 @@ pub(crate) mod offloads;
 mod port;
 mod probes;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use coracle_apimachinery::collections::OrdMap;
 use coracle_tasks::Task;
 use ipnet::IpNet;
 use parking_lot::RwLock;
@@ -35,7 +35,7 @@ use port::Port;
 use probes::Probes;
 
 /// The targets of the current view, for the tasks that read sockets.
-type Targets = Arc<RwLock<OrdMap<IpNet, Target>>>;
+type Targets = Arc<RwLock<BTreeMap<IpNet, Target>>>;
 
 /// The sockets, each with the guard that ends its task.
 pub(crate) struct Vxlan {

@@ -4,10 +4,9 @@
 //! the node's hardware address, so another machine with the same IP address does not respond. A frame holds its kind, a stamp and the
 //! overlay address of its sender.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-
-use coracle_apimachinery::collections::OrdMap;
 
 use super::Targets;
 use crate::announce::packet::PacketSocket;
@@ -24,13 +23,13 @@ const REQUEST_WHILE_RELAYED: u8 = 2;
 /// The socket for those frames.
 pub struct Probes {
     socket: PacketSocket,
-    pub links: OrdMap<Underlay, u32>,
+    pub links: BTreeMap<Underlay, u32>,
     targets: Targets,
     paths: Paths,
 }
 
 impl Probes {
-    pub fn open(links: OrdMap<Underlay, u32>, targets: Targets, paths: Paths) -> io::Result<Self> {
+    pub fn open(links: BTreeMap<Underlay, u32>, targets: Targets, paths: Paths) -> io::Result<Self> {
         let indexes = Underlay::ALL.map(|underlay| links.get(&underlay).copied().unwrap_or_default());
         Ok(Self { socket: PacketSocket::open(PROTOCOL, &filter(indexes))?, links, targets, paths })
     }

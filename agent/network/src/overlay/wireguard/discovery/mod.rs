@@ -10,11 +10,11 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::address::{is_private, not_endpoint};
-use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::ordering::Order;
 use coracle_common::overlay::WIREGUARD_PORT;
 use ipnet::IpNet;
@@ -118,11 +118,11 @@ struct Session {
 pub struct Discovery {
     /// The ranges of pods and Services. An endpoint in them would lead into the tunnel itself.
     excluded: Vec<IpNet>,
-    contacts: OrdMap<String, Contact>,
+    contacts: BTreeMap<String, Contact>,
     /// Its keys are among those of `contacts`.
-    sessions: OrdMap<String, Session>,
+    sessions: BTreeMap<String, Session>,
     /// The nodes that were last queried, with their responses.
-    observers: OrdMap<String, Option<SocketAddr>>,
+    observers: BTreeMap<String, Option<SocketAddr>>,
     queried: Option<Instant>,
     /// This node's address as a server sees it.
     public_ip: Option<IpAddr>,
@@ -182,7 +182,7 @@ impl Discovery {
     }
 
     /// Takes all other nodes, and forgets what has expired. The overlay calls it every few seconds.
-    pub fn set_contacts(&mut self, contacts: OrdMap<String, Contact>, now: Instant) {
+    pub fn set_contacts(&mut self, contacts: BTreeMap<String, Contact>, now: Instant) {
         for (node, _) in contacts.iter().filter(|(_, contact)| contact.is_relayed) {
             let session = self.sessions.entry(node.clone()).or_insert_with(|| Session::new(now));
             session.used = now;

@@ -9,7 +9,7 @@ fn address(text: &str) -> SocketAddr {
     text.parse().unwrap()
 }
 
-fn contacts(peer: &str, is_relayed: bool) -> OrdMap<String, Contact> {
+fn contacts(peer: &str, is_relayed: bool) -> BTreeMap<String, Contact> {
     let observer = Contact { observed: Some(address("198.51.100.9:51820")), ..Contact::default() };
     [(peer.to_owned(), Contact { is_relayed, ..Contact::default() }), ("observer".to_owned(), observer)].into()
 }
