@@ -190,7 +190,6 @@ fn report_untested(node: &str, configuration: &Configuration, report: &mut Repor
 fn learn(node: &str, configuration: &Configuration, options: &mut check::Options) {
     let values = |flag: &str| configuration.flags.get(flag).into_iter().flatten().map(|value| value.text.clone());
     options.disabled.extend(values("disable"));
-    options.has_cni_plugin |= values("flannel-backend").any(|backend| backend == "none");
     options.data_dirs.extend(values("data-dir").map(PathBuf::from).filter(|path| path.is_absolute()));
     if let Some(domain) = values("cluster-domain").next() {
         options.routes.cluster_domain = domain;

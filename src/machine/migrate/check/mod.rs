@@ -7,7 +7,7 @@
 //! | `workloads` | pods, volumes, charts and upgrade Plans |
 //! | `ranges` | that the settings match the addresses in use |
 //! | `webhooks` | admission webhooks that are down |
-//! | `policies` | network policies that depend on the pods of packaged components |
+//! | `policies` | which network policies to review |
 //! | [`untested`] | set-ups with which no migration was tested |
 //! | `nodes` | memory, and the time in which only some machines have moved |
 
@@ -57,8 +57,6 @@ pub struct Options {
     /// From the files of this machine, if it is a server.
     pub network: Option<K3sNetwork>,
     pub cluster_dns: Option<String>,
-    /// Whether a server has `flannel-backend: none`.
-    pub has_cni_plugin: bool,
 }
 
 /// Checks every object of a cluster.
@@ -80,7 +78,6 @@ pub async fn objects(source: &Source, options: &Options, report: &mut Report) ->
     let mut validator = validation::Validator::new(ranges.collect())?;
     let (mut routes, mut nodes) = (routes::Routes::default(), nodes::Nodes::default());
     let mut webhooks = webhooks::Webhooks::default();
-    let mut policies = policies::Policies::default();
     let (mut reader, mut counts) =
         (Box::pin(Reader::new(source, &options.disabled)).await?, BTreeMap::<String, usize>::new());
     let mut storage = crate::storage::State::default();
@@ -91,7 +88,7 @@ pub async fn objects(source: &Source, options: &Options, report: &mut Report) ->
         workloads::check(&object, options, report);
         ranges::check(&object, options, report);
         untested::node(&object, report);
-        policies.add(&object);
+        policies::check(&object, report);
         webhooks.add(&object);
         nodes.add(&object);
         routes.add(&object);
@@ -107,16 +104,8 @@ pub async fn objects(source: &Source, options: &Options, report: &mut Report) ->
     validator.finish(report)?;
     webhooks.finish(report);
     nodes.finish(options, report);
-    let has_proxy = !options.disabled.contains("traefik");
-    if has_proxy {
+    if !options.disabled.contains("traefik") {
         Box::pin(routes.fetch(source)).await?;
-    }
-    if !policies.is_empty() {
-        // The converted objects lack the pods that the migration removes.
-        let system = Box::pin(source.list("/api/v1/namespaces/kube-system/pods")).await?;
-        policies.finish(&system, &routes.backends(), options, report);
-    }
-    if has_proxy {
         routes.finish(options, report);
         if report.items().iter().any(|item| item.code == "route" && item.verdict == Verdict::Blocks) {
             let text = "the built-in proxy cannot serve all routes as they are";

@@ -82,12 +82,6 @@ impl Routes {
         }
     }
 
-    /// The Services that routes lead to. Traefik's kinds count only after [`Self::fetch`].
-    pub(super) fn backends(&self) -> Vec<&Value> {
-        let services = coracle_routes::references(&self.objects).into_iter().filter(|(kind, _)| *kind == Kind::Service);
-        services.filter_map(|(kind, name)| self.objects.get(kind, &name)).collect()
-    }
-
     /// Reports the Ingresses that only one of Traefik and the proxy selects. Moves those of the proxy out of `served`.
     fn check_classes(&self, served: &mut BTreeSet<Origin>, report: &mut Report) -> BTreeSet<Origin> {
         let classes = || self.objects.all(Kind::IngressClass).map(|(_, class)| class);

@@ -252,16 +252,24 @@ async fn objects_with_the_same_invalid_field_are_one_finding() {
 }
 
 #[test]
-fn only_the_services_of_routes_are_backends() {
-    let mut routes = routes::Routes::default();
-    routes.add(&system());
-    for name in ["a/web", "a/db"] {
-        routes.add(&object("v1", "Service", name, json!({"ports": [{"port": 80}]})));
+fn the_network_policies_of_every_enforcer_are_one_finding() {
+    let mut report = Report::default();
+    for (api_version, kind, name) in [
+        ("networking.k8s.io/v1", "NetworkPolicy", "a/from-proxy"),
+        ("networking.k8s.io/v1", "Ingress", "a/web"),
+        ("policy.networking.k8s.io/v1alpha1", "AdminNetworkPolicy", "tenants"),
+        ("cilium.io/v2", "CiliumClusterwideNetworkPolicy", "dns"),
+        ("cilium.io/v2", "CiliumEndpoint", "a/web"),
+        ("crd.projectcalico.org/v1", "GlobalNetworkPolicy", "deny"),
+        ("crd.projectcalico.org/v1", "IPPool", "pods"),
+    ] {
+        policies::check(&object(api_version, kind, name, json!({})), &mut report);
     }
-    let rule = json!({"match": "Host(`a.example`)", "services": [{"name": "web", "port": 80}]});
-    routes.add(&object("traefik.io/v1alpha1", "IngressRoute", "a/web", json!({"routes": [rule]})));
-    routes.digest(Vec::new());
-    assert_eq!(Vec::from_iter(routes.backends().into_iter().map(describe)), ["Service a/web"]);
+    let subjects = "NetworkPolicy a/from-proxy, AdminNetworkPolicy tenants, CiliumClusterwideNetworkPolicy dns, \
+        GlobalNetworkPolicy deny";
+    assert_eq!(Vec::from_iter(report.items().iter().map(|item| item.subject.as_str())).join(", "), subjects);
+    assert!(report.items().iter().all(|item| item.verdict == Verdict::Differs), "{report}");
+    assert_eq!(report.to_string().matches("[network-policy]").count(), 1, "{report}");
 }
 
 #[test]
