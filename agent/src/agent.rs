@@ -12,10 +12,11 @@ use coracle_common::link::NodeLinkListener;
 use coracle_host::events::{EventType, Recorder};
 use coracle_host::field_ref::NodeFacts;
 use coracle_host::key_generation::KeyGeneration;
+use coracle_image_format::ImageError;
 use coracle_images::folder::watch_folder;
 use coracle_images::registry::Registries;
 use coracle_images::registry::cluster::ClusterRegistry;
-use coracle_images::{Collector, ImageError, ImageStore, Images, LocalImages, Puller};
+use coracle_images::{Collector, ImageStore, Images, LocalImages, Puller};
 use coracle_ingress::supervisor;
 use coracle_kubelet::AgentConfig;
 use coracle_kubelet::context::Context;
@@ -66,7 +67,7 @@ pub enum AgentError {
     },
     /// The image store could not be opened.
     #[error("open the image store")]
-    Images(#[source] coracle_images::ImageError),
+    Images(#[source] coracle_image_format::ImageError),
     /// The credential provider plug-ins are not usable.
     #[error("read the registry configuration: {0}")]
     Registries(String),

@@ -137,7 +137,7 @@ fn a_copy_on_the_node_grants_nothing_to_another_namespace() {
     push(&server, "v1");
     let digested = Pod::new(&server, "default", "own", APP, "IfNotPresent").runs("v1").image_id();
     let config = std::fs::read(server.dir.path().join("v1/config.json")).unwrap();
-    let id = coracle_images::archive::digest_of(&config);
+    let id = coracle_image_format::archive::digest_of(&config);
     Pod::new(&server, "default", "never", APP, "Never").runs("v1");
     Pod::new(&server, "default", "id", &id, "IfNotPresent").runs("v1");
 

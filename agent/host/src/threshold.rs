@@ -29,8 +29,3 @@ impl Threshold {
 
 /// The default for the bytes of a disk.
 pub const DISK: Threshold = Threshold::Percent(room::EVICTION_PERCENT as f64, room::EVICTION_MAX);
-
-/// Whether that much of a disk of this size is too little; bytes.
-pub fn is_short_of_disk(available: u64, size: u64) -> bool {
-    available < DISK.amount(size)
-}

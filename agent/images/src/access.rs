@@ -3,9 +3,9 @@
 //! A pod that shows the credentials that once pulled an image gets it without asking the registry again; any other pod has
 //! to pull it itself. Images that no pod pulled are for all.
 
+use coracle_image_format::archive::digest_of;
 use serde::{Deserialize, Serialize};
 
-use super::archive::digest_of;
 use crate::registry::Credentials;
 
 /// Credentials remembered for one image; further ones have to prove themselves each time.

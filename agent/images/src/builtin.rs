@@ -4,11 +4,12 @@
 use std::io::{Cursor, Read};
 use std::sync::Arc;
 
+use coracle_image_format::archive::{ArchivedImage, architecture, digest_of};
+use coracle_image_format::{BUILTIN_PREFIX, ImageError, ImageResult};
 use tar::{Builder, EntryType, Header};
 
-use super::archive::{ArchivedImage, architecture, digest_of};
+use super::ImageStore;
 use super::import::Origin;
-use super::{BUILTIN_PREFIX, ImageError, ImageResult, ImageStore};
 
 /// Names under which the program does something else than serve.
 const BASICS: [&str; 10] = ["true", "false", "sleep", "cat", "echo", "env", "hostname", "id", "ls", "pwd"];

@@ -9,13 +9,14 @@ use std::time::{Duration, Instant, SystemTime};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::files::block_size;
+use coracle_image_format::{ImageResult, format_size};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use super::ImageStore;
 use super::folder_layer;
 use super::layers::short;
 use super::share::Shortage;
-use super::{ImageResult, ImageStore, format_size};
 
 /// How often the disk is checked.
 const INTERVAL: Duration = Duration::from_secs(300);

@@ -3,11 +3,12 @@
 use std::fs::{self, File};
 
 use coracle_common::cluster_images::DOMAIN;
+use coracle_image_format::ImageResult;
 use nix::fcntl::{Flock, FlockArg};
 
+use super::ImageStore;
 use super::pull::download_prefix;
 use super::store::failed;
-use super::{ImageResult, ImageStore};
 
 impl ImageStore {
     /// Removes an image with the layers that nothing else uses. Returns false if it stays because the administrator put it here.

@@ -9,14 +9,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::archive::decompressed;
+use coracle_image_format::archive::decompressed;
+use coracle_image_format::tar_reader::{Kind, Reader, clean, invalid};
+use coracle_image_format::{ImageError, ImageResult, Reference};
+
 use super::pull::{blob, find_manifest};
 use super::registry::download::{Blob, Locks, Partial, download};
 use super::registry::{Attempt, Failures, Registries, RegistryError};
 use super::store::{failed, find};
-use super::tar_reader::{Kind, Reader, clean, invalid};
 use super::unpack::{open_folder, resolve};
-use super::{ImageError, ImageResult, ImageStore, Progress, Reference};
+use super::{ImageStore, Progress};
 
 /// Bytes of a layer that is searched, compressed and uncompressed.
 const MAX_LAYER: u64 = 512 << 20;
@@ -143,11 +145,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::archive::digest_of;
     use crate::registry::RegistryOptions;
     use crate::registry::testing::{Answer, FakeRegistry};
     use crate::testing::{Place, Tar, config_of, docker_archive};
     use crate::{Puller, Requester};
+    use coracle_image_format::archive::digest_of;
 
     const PATHS: [&str; 2] = ["bin/tool", "usr/bin/tool"];
 

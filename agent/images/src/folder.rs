@@ -11,12 +11,13 @@ use std::time::Duration;
 
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::findings::{Code, Finding, Findings};
+use coracle_image_format::{ImageError, ImageResult};
 use coracle_schema::text;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use tokio::io::unix::AsyncFd;
 use tokio_util::sync::CancellationToken;
 
-use super::{ImageError, ImageResult, ImageStore, Progress, PullPolicy, Puller, Requester};
+use super::{ImageStore, Progress, PullPolicy, Puller, Requester};
 
 /// A file is left alone until it has not been touched for this long, unless its writer closed it.
 const SETTLED: Duration = Duration::from_secs(2);

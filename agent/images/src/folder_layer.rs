@@ -15,17 +15,17 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use coracle_image_format::bounds::{MAX_FOLDERS, check_room};
+use coracle_image_format::tar_reader::invalid;
+use coracle_image_format::{Hasher, ImageResult};
 use nix::sys::stat::{Mode, fchmod, mkdirat};
 use rustix::fs::{Dir, FileType, Timespec, Timestamps, XattrFlags, fgetxattr, flistxattr, fsetxattr, fstat, futimens};
 
-use super::bounds::{MAX_FOLDERS, check_room};
-use super::hasher::Hasher;
+use super::ImageStore;
 use super::marks::Mark;
 use super::share::{BLOCK, Meter};
 use super::store::failed;
-use super::tar_reader::invalid;
 use super::unpack::{FOLDER, open_folder, resolve};
-use super::{ImageResult, ImageStore};
 
 /// Starts the id of a folder layer. No diff id has this form, so no image can supply or name one.
 pub(crate) const PREFIX: &str = "folders-";

@@ -5,16 +5,17 @@ use std::io::Read;
 use std::path::Path;
 
 use coracle_apimachinery::ordering::Gather;
+use coracle_image_format::archive::{Archive, ArchivedImage, digest_of};
+use coracle_image_format::catalog::Catalog;
+use coracle_image_format::config::{ParsedConfig, parse_config};
+use coracle_image_format::manifest::MAX_LAYERS;
+use coracle_image_format::reference::is_digest;
+use coracle_image_format::{ImageError, ImageResult};
 
-use super::archive::{Archive, ArchivedImage, digest_of};
-use super::catalog::Catalog;
-use super::config::{ParsedConfig, parse_config};
-use super::overlay::MAX_LAYERS;
 use super::proof::Reuse;
-use super::reference::is_digest;
 use super::share::Meter;
 use super::store::NewImage;
-use super::{Image, ImageError, ImageResult, ImageStore, Imported};
+use super::{Image, ImageStore, Imported};
 
 /// How often an image is begun again because its layers went while it was imported.
 pub(crate) const ATTEMPTS: u32 = 3;

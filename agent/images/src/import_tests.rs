@@ -1,8 +1,9 @@
+use coracle_image_format::ImageResult;
+use coracle_image_format::archive::{architecture, digest_of};
 use serde_json::{Value, json};
 
-use crate::archive::{architecture, digest_of};
+use crate::Imported;
 use crate::testing::{Place, Tar, config_of, docker_archive, tar_of};
-use crate::{ImageResult, Imported};
 
 /// An OCI layout that is being written.
 struct Layout(Tar);

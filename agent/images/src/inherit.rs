@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
 
+use coracle_image_format::archive::{ArchivedImage, decompressed, digest_of};
+use coracle_image_format::{ImageError, ImageResult};
+
 use super::access::{Access, SecretRef};
-use super::archive::{ArchivedImage, decompressed, digest_of};
 use super::import::checked_config;
 use super::share::Meter;
 use super::store::{NewImage, failed};
-use super::{Image, ImageError, ImageResult, ImageStore, unpack};
+use super::{Image, ImageStore, unpack};
 
 impl ImageStore {
     /// Whether the layer is unpacked.

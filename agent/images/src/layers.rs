@@ -10,14 +10,14 @@ use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::ordering::Gather;
 use coracle_host::tree;
+use coracle_image_format::bounds::drain;
+use coracle_image_format::{Hasher, ImageError, ImageResult};
 use nix::fcntl::{Flock, FlockArg};
 
-use super::bounds::drain;
-use super::hasher::Hasher;
 use super::read_ahead::read_ahead;
 use super::share::{Charge, Meter};
 use super::store::{Index, failed, find};
-use super::{ImageError, ImageResult, ImageStore, unpack};
+use super::{ImageStore, unpack};
 
 /// How long the layers and blobs of a pull that was given up are kept for the next attempt.
 const UNFINISHED_PULL_TTL: Duration = Duration::from_secs(24 * 3600);

@@ -11,10 +11,11 @@ use std::path::Path;
 
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::cluster_images;
+use coracle_image_format::ImageResult;
 
+use super::ImageStore;
 use super::layers::short;
 use super::store::{Index, Stored, failed, insert};
-use super::{ImageResult, ImageStore};
 
 impl ImageStore {
     /// Gives all images of this cache to an empty store, whose users see the cache's [`ImageStore::layers_folder`] at `layers`.

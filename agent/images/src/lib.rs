@@ -1,20 +1,10 @@
-//! Container images: references, the store, pulls, imports and garbage collection.
+//! Container images: the store, pulls, imports and garbage collection.
 //!
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`mod@reference`] | names of images and how short ones are completed |
-//! | [`compression`] | gzip, zstd, bzip2 and lz4, recognised by content |
-//! | `hasher` | SHA-256 of blobs and layers |
 //! | `read_ahead` | decompresses on a thread of its own |
-//! | `tar_reader` | tar streams, read as Go reads them |
-//! | [`json`] | JSON, read as Go reads it |
-//! | [`platform`] | which images run on this machine |
-//! | [`archive`] | the files of an OCI layout or docker archive |
-//! | [`catalog`] | the images in an archive and their names |
-//! | `bounds` | limits on the memory and disk that an image may use |
 //! | `share` | limits on what the images of one namespace occupy |
-//! | [`config`] | reading an image's configuration |
 //! | [`unpack`] | one layer's tar into one folder, whiteouts included, nothing outside of it |
 //! | `marks` | what unpacking records on a layer's folders |
 //! | `folder_layer` | an extra layer for folders that inherit their attributes from lower layers |
@@ -38,37 +28,27 @@
 //! | [`registry`] | the registry client and its credentials |
 
 pub mod access;
-pub mod archive;
-mod bounds;
 mod builtin;
-pub mod catalog;
 pub mod collect;
-pub mod compression;
-pub mod config;
 mod discard;
 pub mod extract;
 pub mod folder;
 mod folder_layer;
-mod hasher;
 mod import;
 mod inherit;
-pub mod json;
 mod layers;
 mod lend;
 mod marks;
 pub mod overlay;
-pub mod platform;
 mod proof;
 pub mod pull;
 mod pull_queue;
 mod pull_stored;
 mod read_ahead;
-pub mod reference;
 pub mod registry;
 pub mod rootfs;
 mod share;
 pub mod store;
-mod tar_reader;
 #[cfg(test)]
 mod testing;
 pub mod unpack;
@@ -76,15 +56,13 @@ pub mod unpack;
 pub use access::{PullCredentials, SecretRef};
 pub use collect::Collector;
 pub use folder::watch_folder;
-pub use hasher::Hasher;
 pub use pull::{Puller, Requester};
-pub use reference::Reference;
-pub use store::{BUILTIN_PREFIX, ImageStore};
+pub use store::ImageStore;
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coracle_image_format::{ImageConfig, ImageError, ImageResult};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
@@ -92,45 +70,6 @@ use crate::registry::RegistryOptions;
 use crate::registry::cluster::Grant;
 
 pub use crate::registry::download::Progress;
-
-/// What an [`Images`] call answers with.
-pub type ImageResult<T> = Result<T, ImageError>;
-
-/// Why an image is not to be had. [`ImageError::reason`] is the container's waiting reason.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ImageError {
-    /// Not in the store, and `imagePullPolicy: Never` forbids fetching it.
-    #[error("Container image {image:?} is not present with pull policy of Never")]
-    NeverPull { image: String },
-    /// Fetching it failed; the text says why.
-    #[error("failed to pull image {image:?}: {why}")]
-    Pull { image: String, why: String },
-    /// The reference does not follow the grammar of image names.
-    #[error("Failed to apply default image tag {image:?}: couldn't parse image name {image:?}: {why}")]
-    InvalidName { image: String, why: String },
-    /// No such image.
-    #[error("image {0:?} not found")]
-    NotFound(String),
-    /// An archive, manifest, configuration or layer is damaged or not what it claims to be.
-    #[error("{what}: {why}")]
-    Damaged { what: String, why: String },
-    /// Reading or writing the store failed.
-    #[error("{what}: {source}")]
-    Io { what: String, source: std::io::Error },
-}
-
-impl ImageError {
-    /// The reason as upstream spells it in `state.waiting.reason`.
-    pub fn reason(&self) -> &'static str {
-        match self {
-            ImageError::NeverPull { .. } => "ErrImageNeverPull",
-            ImageError::InvalidName { .. } => "InvalidImageName",
-            ImageError::Damaged { .. } | ImageError::Io { .. } => "ImageInspectError",
-            ImageError::Pull { .. } | ImageError::NotFound(_) => "ErrImagePull",
-        }
-    }
-}
 
 /// `imagePullPolicy`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -162,38 +101,6 @@ impl Image {
     /// What `status.containerStatuses[].imageID` shows: the first digest reference, else the id.
     pub fn reference(&self) -> &str {
         self.repo_digests.first().map_or(&self.id, |digest| digest)
-    }
-}
-
-/// The part of an image's configuration that running it needs.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ImageConfig {
-    /// `user`, `uid`, `user:group`, `uid:gid`; empty is root.
-    pub user: String,
-    pub env: Vec<String>,
-    #[serde(deserialize_with = "config::stored_entrypoint")]
-    pub entrypoint: Vec<String>,
-    pub cmd: Vec<String>,
-    pub working_dir: String,
-    pub stop_signal: String,
-    pub volumes: Vec<String>,
-    pub labels: BTreeMap<String, String>,
-    /// The platform that the image states, such as `linux/arm64`, if this machine's processor does not run it.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub foreign_platform: String,
-}
-
-impl ImageConfig {
-    /// The user as a number when it is written as one (CRI's `uid`), for the kubelet's `runAsNonRoot` check.
-    pub fn uid(&self) -> Option<i64> {
-        let user = self.user.split(':').next().unwrap_or("");
-        if user.is_empty() { Some(0) } else { user.parse().ok() }
-    }
-
-    /// The user's name when it is not a number (CRI's `username`).
-    pub fn username(&self) -> &str {
-        if self.uid().is_some() { "" } else { self.user.split(':').next().unwrap_or("") }
     }
 }
 
@@ -291,17 +198,6 @@ impl LocalImages {
         if let Err(error) = blocking(&self.store, move |_| collector.relieve(&namespace, shortage)).await {
             tracing::warn!(%error, "image garbage collection failed");
         }
-    }
-}
-
-/// Bytes for people: `12.3MB`.
-#[must_use]
-pub fn format_size(bytes: u64) -> String {
-    match bytes {
-        0..1_000 => format!("{bytes}B"),
-        1_000..1_000_000 => format!("{:.1}kB", bytes as f64 / 1e3),
-        1_000_000..1_000_000_000 => format!("{:.1}MB", bytes as f64 / 1e6),
-        _ => format!("{:.2}GB", bytes as f64 / 1e9),
     }
 }
 

@@ -10,8 +10,6 @@ use nix::errno::Errno;
 use nix::mount::MsFlags;
 use nix::sched::{CloneFlags, unshare};
 
-/// Layers of an image. overlayfs stacks 500, one of which may be needed for implied folders.
-pub const MAX_LAYERS: usize = 499;
 /// mount(2) silently truncates options to one page, including the final NUL.
 const MAX_OPTIONS: usize = 4095;
 /// Layers are named by descriptors, which are shorter than paths whatever the data directory.

@@ -7,10 +7,11 @@
 //!
 //! Otherwise it has to bring the content, which is verified like that of a new layer.
 
+use coracle_image_format::ImageResult;
 use serde::{Deserialize, Serialize};
 
+use super::ImageStore;
 use super::store::{Index, Stored};
-use super::{ImageResult, ImageStore};
 
 /// The sources that are remembered for a layer. A forgotten one costs another transfer.
 const MAX_SOURCES: usize = 16;

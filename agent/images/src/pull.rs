@@ -6,24 +6,25 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use coracle_common::cluster_images::is_in_domain;
+use coracle_image_format::archive::{MAX_JSON, architecture, decompressed, digest_of};
+use coracle_image_format::bounds::check_room;
+use coracle_image_format::manifest::{Descriptor, ImageManifest, MAX_MANIFEST, Manifest, Search, accept};
+use coracle_image_format::platform::Fit;
+use coracle_image_format::{ImageError, ImageResult, Reference};
 use coracle_tasks::fair::{Lane, Owner, Turn};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, Method};
 
 use super::access::PullCredentials;
-use super::archive::{MAX_JSON, architecture, decompressed, digest_of};
-use super::bounds::check_room;
 use super::import::{ATTEMPTS, checked_config};
-use super::platform::Fit;
 use super::proof::{self, Reuse};
 use super::pull_queue::PullQueue;
 use super::share::Meter;
 use super::store::NewImage;
-use super::{Image, ImageError, ImageResult, ImageStore, Reference};
+use super::{Image, ImageStore};
 use crate::registry::cluster::Grant;
 use crate::registry::download::{Blob, Locks, Partial, Progress, download};
-use crate::registry::manifest::{Descriptor, ImageManifest, MAX_MANIFEST, Manifest, Search, accept};
 use crate::registry::{Attempt, Credentials, Failures, Registries, RegistryError};
 
 /// Layers of one image on their way at once.

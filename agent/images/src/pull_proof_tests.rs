@@ -53,7 +53,11 @@ async fn naming_a_private_layer_in_another_registry_or_an_archive_does_not_grant
             assert!(refusal.contains(&blob_of("secret").digest), "{refusal}");
         }
         let config = crate::testing::config_of(&[&layer("secret")]);
-        let archived = crate::archive::ArchivedImage { config, layers: vec!["decoy".to_owned()], ..Default::default() };
+        let archived = coracle_image_format::archive::ArchivedImage {
+            config,
+            layers: vec!["decoy".to_owned()],
+            ..Default::default()
+        };
         let decoy = |_: &str| Ok(Box::new(std::io::Cursor::new(layer("decoy"))) as Box<dyn std::io::Read + Send>);
         let refusal = node.store.add(&archived, decoy, crate::import::Origin::Archive(Path::new("forged.tar")));
         assert!(refusal.unwrap_err().to_string().contains("does not match its digest"));

@@ -2,9 +2,11 @@
 
 use std::path::PathBuf;
 
+use coracle_image_format::{ImageResult, Reference};
+
 use super::access::PullCredentials;
 use super::store::{Index, Stored};
-use super::{Image, ImageResult, ImageStore, Reference};
+use super::{Image, ImageStore};
 
 impl ImageStore {
     /// Gives the name to the image with this manifest digest and records who may use it, as a full pull would. `None` when there is

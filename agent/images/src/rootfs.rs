@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 
 use coracle_host::idmap::{Attached, UserNamespace};
 use coracle_host::tree;
+use coracle_image_format::ImageResult;
 
+use super::ImageStore;
 use super::overlay::{self, Upper};
 use super::store::failed;
-use super::{ImageResult, ImageStore};
 
 /// Where the layers are mounted for a moment, in a container's writable folder.
 const SHIFTED: &str = "lower";

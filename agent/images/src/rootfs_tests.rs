@@ -84,7 +84,8 @@ fn of_a_repeated_layer_the_topmost_wins() {
 fn the_largest_number_of_layers_mounts() {
     let place = Place::new();
     // Made directly: an import writes the index durably for each layer.
-    let layers: Vec<String> = (0..=overlay::MAX_LAYERS).map(|number| format!("{number:032}")).collect();
+    let layers: Vec<String> =
+        (0..=coracle_image_format::manifest::MAX_LAYERS).map(|number| format!("{number:032}")).collect();
     for layer in &layers {
         let folder = place.store.layers_folder().join(layer);
         fs::create_dir(&folder).unwrap();

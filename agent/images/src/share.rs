@@ -7,11 +7,12 @@ use std::io;
 
 use coracle_common::files::block_size;
 use coracle_host::threshold::DISK;
+use coracle_image_format::tar_reader::{Entry, Kind};
+use coracle_image_format::{ImageConfig, format_size};
 use serde::{Deserialize, Serialize};
 
+use super::ImageStore;
 use super::store::Index;
-use super::tar_reader::{Entry, Kind};
-use super::{ImageConfig, ImageStore, format_size};
 
 /// The unit in which file systems allocate.
 pub(crate) const BLOCK: u64 = 4096;
@@ -226,8 +227,8 @@ impl<'a> Meter<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::archive::digest_of;
     use crate::testing::{Place, tar_of};
+    use coracle_image_format::archive::digest_of;
 
     const GIB: u64 = 1 << 30;
 

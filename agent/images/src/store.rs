@@ -22,21 +22,20 @@ use coracle_apimachinery::mirror;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::{cluster_images, files};
 use coracle_host::tree;
+use coracle_image_format::config::ParsedConfig;
+use coracle_image_format::reference::{is_digest, is_identifier};
+use coracle_image_format::{BUILTIN_PREFIX, ImageError, ImageResult, Reference};
 use nix::fcntl::{Flock, FlockArg};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::access::{Access, PullCredentials};
-use super::config::ParsedConfig;
 use super::proof::Proofs;
-use super::reference::{is_digest, is_identifier};
 use super::share::{Charge, Meter, Shortage};
-use super::{Image, ImageError, ImageResult, PullPolicy, Reference};
+use super::{Image, PullPolicy};
 
 /// The store's place in the data directory.
 pub const FOLDER: &str = "agent/store";
-/// Images under this name are made from the program itself.
-pub const BUILTIN_PREFIX: &str = "coracle.local/";
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]

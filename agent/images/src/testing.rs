@@ -3,11 +3,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use coracle_image_format::archive::{architecture, digest_of};
 use serde_json::json;
 use tar::Header;
 
 use super::ImageStore;
-use super::archive::{architecture, digest_of};
 
 /// A tar stream, written without the checks of the library's builder.
 #[derive(Clone, Default)]

@@ -2,10 +2,10 @@ use std::fs;
 use std::io::Write;
 use std::path::Path;
 
+use coracle_image_format::archive::{architecture, digest_of};
 use serde_json::json;
 
 use super::*;
-use crate::archive::{architecture, digest_of};
 use crate::testing::{Place, config_of, docker_archive, tar_of};
 
 /// An OCI layout with one image per (name, layer), layers gzipped.

@@ -12,15 +12,15 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use coracle_image_format::bounds::{MAX_FOLDERS, SMALL, check_room};
+use coracle_image_format::tar_reader::{Entry, Kind, Reader, Time, clean, invalid};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::sys::stat::{FchmodatFlags, Mode, SFlag, makedev};
 use rustix::fs::{Timespec, Timestamps};
 
-use super::bounds::{MAX_FOLDERS, SMALL, check_room};
 use super::marks::Mark;
 use super::share::{BLOCK, Meter};
-use super::tar_reader::{Entry, Kind, Reader, Time, clean, invalid};
 
 /// Flags that open a folder.
 pub(crate) const FOLDER: i32 = libc::O_DIRECTORY | libc::O_RDONLY;

@@ -1,8 +1,9 @@
 use std::fs;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 
+use coracle_image_format::bounds::{MAX_FILL, drain};
+
 use super::*;
-use crate::bounds::{MAX_FILL, drain};
 use crate::testing::{Tar, attribute};
 
 /// A folder to unpack into, beside a file that no layer may touch.

@@ -11,8 +11,9 @@ use coracle_apimachinery::client::Client;
 use coracle_host::events::Recorder;
 use coracle_host::field_ref::NodeFacts;
 use coracle_host::key_generation::KeyGeneration;
+use coracle_image_format::{ImageError, ImageResult};
 use coracle_images::registry::cluster::{ClusterRegistry, Grant};
-use coracle_images::{Image, ImageError, ImageResult, Images, Imported, Progress, PullCredentials, PullPolicy};
+use coracle_images::{Image, Images, Imported, Progress, PullCredentials, PullPolicy};
 use coracle_runtime::fake::FakeRuntime;
 use coracle_runtime::{
     AttachRequest, ContainerStats, ExecRequest, PodSandboxFilter, PodSandboxStats, RuntimeResult, StatsProvider,

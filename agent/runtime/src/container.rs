@@ -7,7 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle_common::files;
-use coracle_images::{Image, ImageError};
+use coracle_image_format::ImageError;
+use coracle_images::Image;
 use coracle_shim::protocol::{CapabilitySets, Create, Exit, LogSpec, Report, Request};
 use tokio::sync::watch;
 

@@ -130,7 +130,7 @@ pub enum RuntimeError {
     WrongState(String),
     /// The image of a container is not in the store.
     #[error(transparent)]
-    Image(#[from] coracle_images::ImageError),
+    Image(#[from] coracle_image_format::ImageError),
     /// Attaching or detaching the pod's network failed.
     #[error("failed to set up sandbox network: {0}")]
     Network(String),

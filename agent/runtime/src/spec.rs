@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
-use coracle_images::ImageConfig;
+use coracle_image_format::ImageConfig;
 use coracle_shim::program::DEFAULT_PATH;
 use serde_json::{Value, json};
 

@@ -10,15 +10,14 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::scan;
 use coracle_common::cluster_images::is_in_domain;
+use coracle_image_format::reference::{is_digest, is_identifier};
+use coracle_image_format::{ImageConfig, ImageError, ImageResult, Reference};
 use coracle_images::access::Access;
 use coracle_images::collect::{self, InsufficientSpaceFreed, Thresholds};
-use coracle_images::reference::{is_digest, is_identifier};
 use coracle_images::registry::cluster::Grant;
 use coracle_images::registry::gateway::Gateway;
 use coracle_images::registry::{Credentials, Registries};
-use coracle_images::{
-    Image, ImageConfig, ImageError, ImageResult, Images, Imported, Progress, PullCredentials, PullPolicy, Reference,
-};
+use coracle_images::{Image, Images, Imported, Progress, PullCredentials, PullPolicy};
 use coracle_runtime::record;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;

@@ -371,10 +371,10 @@ fn busybox(name: &str, entries: &[Entry], more_config: &str) -> Vec<u8> {
         if kind == Regular { add(kind, path, mode, "", text.as_bytes()) } else { add(kind, path, mode, text, b"") }
     }
     let layer = layer.into_inner().unwrap();
-    let id = coracle_images::archive::digest_of(&layer);
+    let id = coracle_image_format::archive::digest_of(&layer);
     let config = format!(
         r#"{{"architecture":"{}","config":{{"Env":["PATH=/bin","FROM_IMAGE=yes"],"Cmd":["sh"]{more_config}}},"rootfs":{{"type":"layers","diff_ids":["{id}"]}}}}"#,
-        coracle_images::archive::architecture()
+        coracle_image_format::archive::architecture()
     );
     let manifest = format!(r#"[{{"Config":"c.json","RepoTags":["{name}:latest"],"Layers":["l.tar"]}}]"#);
     let mut tar = tar::Builder::new(Vec::new());

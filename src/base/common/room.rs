@@ -38,15 +38,32 @@ pub fn check(directory: &Path, bytes: u64) -> Result<(), NoRoom> {
     Err(NoRoom { directory: directory.to_owned(), available, bytes, kept })
 }
 
+/// Whether so few available bytes of a disk of this size are below the default eviction threshold.
+pub fn is_short_of_disk(available: u64, size: u64) -> bool {
+    available < threshold(size)
+}
+
+fn threshold(size: u64) -> u64 {
+    (size / 100 * u64::from(EVICTION_PERCENT)).min(EVICTION_MAX)
+}
+
 /// Below the threshold a refusal would save no pod, and would stop the backups.
 fn kept(available: u64, size: u64) -> u64 {
-    let threshold = (size / 100 * u64::from(EVICTION_PERCENT)).min(EVICTION_MAX);
+    let threshold = threshold(size);
     if available >= threshold { threshold } else { threshold.min(LAST_SPACE) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_disk_is_short_when_both_its_share_and_its_room_are() {
+        const GIB: u64 = 1 << 30;
+        assert!(is_short_of_disk(GIB, 64 * GIB));
+        assert!(!is_short_of_disk(3 * GIB, 256 * GIB), "1 % of a big disk is room enough");
+        assert!(!is_short_of_disk(GIB, 10 * GIB), "a small disk is full to 95 %");
+    }
 
     #[test]
     fn a_file_causes_no_eviction_and_leaves_the_last_space() {

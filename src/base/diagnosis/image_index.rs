@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use coracle_images::Reference;
+use coracle_image_format::Reference;
 
 use crate::model::images::NameKey;
 use crate::model::pod::Pod;

@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use coracle_images::archive::nameless_file;
+use coracle_image_format::archive::nameless_file;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 
 const PROGRAMS: [Program; 3] = [Program::Docker, Program::Podman, Program::Buildah];

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_images::Hasher;
-use coracle_images::archive::{self, Archive, MAX_DOCUMENTS, MAX_JSON};
-use coracle_images::compression::Compression;
+use coracle_image_format::Hasher;
+use coracle_image_format::archive::{self, Archive, MAX_DOCUMENTS, MAX_JSON};
+use coracle_image_format::compression::Compression;
 
 /// Bytes of one read from a layer.
 pub(crate) const CHUNK: usize = 512 << 10;

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_common::cluster_images::MAX_MANIFEST;
-use coracle_images::archive::digest_of;
-use coracle_images::catalog::{DockerImage, blob};
-use coracle_images::compression::Compression;
-use coracle_images::config::parse_config;
-use coracle_images::json::{self, Field, fields};
-use coracle_images::platform::Platform;
-use coracle_images::reference::is_digest;
-use coracle_images::registry::manifest::Descriptor;
+use coracle_image_format::archive::digest_of;
+use coracle_image_format::catalog::{DockerImage, blob};
+use coracle_image_format::compression::Compression;
+use coracle_image_format::config::parse_config;
+use coracle_image_format::json::{self, Field, fields};
+use coracle_image_format::manifest::Descriptor;
+use coracle_image_format::platform::Platform;
+use coracle_image_format::reference::is_digest;
 use serde_json::{Value, json};
 
 use crate::files::{Extent, FileError, Files};

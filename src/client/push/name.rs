@@ -4,8 +4,8 @@ use std::fmt;
 
 use coracle_apimachinery::names;
 use coracle_common::cluster_images::{BASE, DOMAIN, is_in_domain, split_name};
-use coracle_images::Reference;
-use coracle_images::reference::{is_component, is_digest, is_tag};
+use coracle_image_format::Reference;
+use coracle_image_format::reference::{is_component, is_digest, is_tag};
 
 /// The longest image name without its tag, in bytes.
 const NAME_MAX: usize = 255;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use coracle_apimachinery::client::Target;
 use coracle_apimachinery::client::resource::NODES;
-use coracle_images::platform::{Fit, Platform};
+use coracle_image_format::platform::{Fit, Platform};
 use serde::Deserialize;
 
 use crate::plan::Plan;
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn only_an_image_that_no_node_runs_is_reported() {
         let arm: Platform =
-            coracle_images::json::parse(br#"{"os":"linux","architecture":"arm","variant":"v7"}"#).unwrap();
+            coracle_image_format::json::parse(br#"{"os":"linux","architecture":"arm","variant":"v7"}"#).unwrap();
         let on = |machines: &[&str]| mismatch(&[&arm], &machines.iter().map(ToString::to_string).collect());
         assert_eq!(on(&["amd64", "arm64"]), None);
         assert_eq!(on(&[]), None);

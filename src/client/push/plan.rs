@@ -4,12 +4,12 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_images::archive::entry_name;
-use coracle_images::catalog::{DockerImage, annotated_name};
-use coracle_images::json;
-use coracle_images::platform::Platform;
-use coracle_images::reference::is_tag;
-use coracle_images::registry::manifest::Descriptor;
+use coracle_image_format::archive::entry_name;
+use coracle_image_format::catalog::{DockerImage, annotated_name};
+use coracle_image_format::json;
+use coracle_image_format::manifest::Descriptor;
+use coracle_image_format::platform::Platform;
+use coracle_image_format::reference::is_tag;
 
 use crate::files::{FileError, Files};
 use crate::manifest::{self, Document, Manifest, ManifestError, OCI_INDEX, Reader};

@@ -1,8 +1,8 @@
 use std::fs;
 
 use coracle_apimachinery::error_chain::explain;
-use coracle_images::archive::digest_of;
-use coracle_images::catalog::blob;
+use coracle_image_format::archive::digest_of;
+use coracle_image_format::catalog::blob;
 use serde_json::{Value, json};
 
 use super::*;

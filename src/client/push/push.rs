@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use coracle_common::cluster_images::PREVIOUS_DIGEST_HEADER;
-use coracle_images::format_size;
+use coracle_image_format::format_size;
 use futures::StreamExt;
 use http::{Request, header};
 

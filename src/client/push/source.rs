@@ -5,8 +5,8 @@ use std::io::{self, IsTerminal};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
-use coracle_images::archive::Archive;
-use coracle_images::{ImageError, Reference};
+use coracle_image_format::archive::Archive;
+use coracle_image_format::{ImageError, Reference};
 use nix::unistd::{AccessFlags, access};
 
 use crate::engine::{self, Attempts, Failure, SudoUser};

@@ -6,7 +6,7 @@ use std::fmt;
 use coracle_apimachinery::client::resource::{DAEMON_SETS, DEPLOYMENTS, PODS, REPLICA_SETS, STATEFUL_SETS};
 use coracle_apimachinery::client::{ApiError, ApiResult, Client, PatchKind, Resource, Target};
 use coracle_apimachinery::json;
-use coracle_images::Reference;
+use coracle_image_format::Reference;
 use serde::Deserialize;
 
 use crate::name::Name;

@@ -25,9 +25,10 @@ use std::sync::atomic::Ordering;
 
 use anyhow::{Context, bail};
 use coracle_apimachinery::error_chain::explain;
+use coracle_image_format::format_size;
 use coracle_images::collect::Thresholds;
 use coracle_images::registry::{Credentials, Registries};
-use coracle_images::{Collector, ImageStore, Progress, Puller, Requester, format_size};
+use coracle_images::{Collector, ImageStore, Progress, Puller, Requester};
 use coracle_volumes::pod_copy;
 
 use self::args::{ImagesArgs, ImagesCommand, PullArgs};

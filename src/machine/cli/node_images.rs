@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
+use coracle_image_format::Reference;
+use coracle_images::ImageOptions;
 use coracle_images::collect::Thresholds;
 use coracle_images::registry::RegistryOptions;
-use coracle_images::{ImageOptions, Reference};
 use coracle_kubelet::lifecycle::backoff::go_duration;
 
 use super::settings::Faults;

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io;
 use std::path::PathBuf;
 
-use coracle_images::ImageError;
+use coracle_image_format::ImageError;
 use coracle_network::NetworkError;
 use coracle_network::netlink::NetlinkError;
 

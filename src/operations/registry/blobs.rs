@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_common::cluster_images::POD_HEADER;
-use coracle_images::Hasher;
+use coracle_image_format::Hasher;
 use futures::{TryFutureExt, stream};
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE};
 use http::response::Builder;

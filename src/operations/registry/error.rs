@@ -7,7 +7,7 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::quantity::{Notation, Quantity};
 use coracle_apimachinery::status::{ServerFailure, Status};
 use coracle_common::cluster_images::{ErrorEntry, Errors, MAX_MANIFEST};
-use coracle_images::format_size;
+use coracle_image_format::format_size;
 use coracle_storage::objects::ObjectError;
 use coracle_store::StoreError;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_common::cluster_images::{MAX_MANIFEST, POD_HEADER, PREVIOUS_DIGEST_HEADER};
-use coracle_images::reference::is_tag;
+use coracle_image_format::reference::is_tag;
 use coracle_tasks::fair::Turn;
 use futures::FutureExt;
 use http::header::{CONTENT_TYPE, LOCATION};

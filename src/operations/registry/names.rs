@@ -4,8 +4,8 @@ use std::fmt;
 
 use coracle_apimachinery::names::dns1123_label;
 use coracle_common::cluster_images::DOMAIN;
-use coracle_images::Hasher;
-use coracle_images::reference::{is_component, is_digest, is_identifier};
+use coracle_image_format::Hasher;
+use coracle_image_format::reference::{is_component, is_digest, is_identifier};
 use coracle_storage::objects::{Metadata, Objects};
 use coracle_store::Store;
 use coracle_tasks::fair::Owner;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
-use coracle_images::Hasher;
+use coracle_image_format::Hasher;
 use futures::FutureExt;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;

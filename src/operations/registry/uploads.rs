@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::body::Body;
 use coracle_common::cluster_images::RESUME_PARAMETER;
-use coracle_images::reference::is_identifier;
+use coracle_image_format::reference::is_identifier;
 use futures::FutureExt;
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, LOCATION, RANGE};
 use http::{Method, Response, StatusCode};

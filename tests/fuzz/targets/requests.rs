@@ -151,7 +151,7 @@ fn scalar(bytes: &[u8]) {
     let _ = timezone::load(text);
     let _ = address::address_faults(text);
     let _ = (coracle_common::join::Token::parse(text), coracle_common::join::Login::from_authorization(text));
-    let _ = coracle_images::Reference::parse(text);
+    let _ = coracle_image_format::Reference::parse(text);
     let now = jiff::Timestamp::constant(1_800_000_000, 0);
     if let Ok(schedule) = Schedule::parse(text, jiff::tz::TimeZone::UTC) {
         let _ = (schedule.next(now), schedule.last_before(now));

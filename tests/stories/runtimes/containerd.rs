@@ -182,7 +182,8 @@ fn containerd_runs_pushed_images_for_their_own_namespace_only() {
     push(server, "v1");
     let digested = Pod::new(server, "default", "first", app, "IfNotPresent").runs("v1").image_id();
     assert!(digested.starts_with("cluster.coracle.local/default/app@sha256:"), "{digested}");
-    let id = coracle_images::archive::digest_of(&std::fs::read(server.dir.path().join("v1/config.json")).unwrap());
+    let id =
+        coracle_image_format::archive::digest_of(&std::fs::read(server.dir.path().join("v1/config.json")).unwrap());
     server.kubectl(&["create", "namespace", "other"]);
     Pod::new(server, "other", "digest", &digested, "IfNotPresent").waits("denied by the cluster");
     Pod::new(server, "other", "id", &id, "Never").waits("ErrImageNeverPull");

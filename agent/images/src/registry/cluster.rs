@@ -9,6 +9,9 @@ use coracle_apimachinery::client::{Backoff, Client, Exchange, Failure};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::cluster_images::{self, BASE, DOMAIN, Errors, GROUP, POD_HEADER};
 use coracle_host::contact::Contact;
+use coracle_image_format::Reference;
+use coracle_image_format::manifest::accept;
+use coracle_image_format::reference::is_digest;
 use http::{HeaderValue, Method, StatusCode};
 use tokio::time::Instant;
 use url::Url;
@@ -16,10 +19,7 @@ use url::Url;
 use super::client::Session;
 use super::config::{Endpoint, Tls};
 use super::error::{Fault, MAX_DESCRIPTION, RegistryError};
-use super::manifest::accept;
 use super::transport::{READ_TIMEOUT, Request, Response, Scheme, describe};
-use crate::Reference;
-use crate::reference::is_digest;
 
 /// How long a lookup is repeated on a node that is not alone. It outlasts an election, which must not start a stale image.
 const LOOKUP_RETRY_TIME: Duration = Duration::from_secs(10);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::regexp::{self, Regex, Steps};
 use coracle_http::addresses;
+use coracle_image_format::Reference;
 use coracle_schema::text::parse_bool;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -15,7 +16,6 @@ use url::{Position, Url};
 
 use super::credentials::{Credentials, decode_auth};
 use super::{transport, yaml};
-use crate::Reference;
 
 /// How a registry is trusted, and how this node shows who it is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]

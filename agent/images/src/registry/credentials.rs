@@ -8,8 +8,7 @@ use std::path::PathBuf;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-
-use crate::json::{self, Field};
+use coracle_image_format::json::{self, Field};
 
 /// Decodes like Go: with or without padding, whatever the unused bits are.
 const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(

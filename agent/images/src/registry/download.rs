@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::Backoff;
+use coracle_image_format::Hasher;
 use http::header::{ACCEPT_ENCODING, CONTENT_RANGE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use nix::fcntl::{Flock, FlockArg};
@@ -20,7 +21,6 @@ use tokio::sync::OwnedMutexGuard;
 use super::client::Session;
 use super::error::RegistryError;
 use super::transport::Response;
-use crate::hasher::Hasher;
 
 /// What is gathered before it is hashed and written.
 const PIECE: usize = 1 << 20;

@@ -1,7 +1,8 @@
 use std::sync::atomic::AtomicBool;
 
+use coracle_image_format::archive::digest_of;
+
 use super::*;
-use crate::archive::digest_of;
 use crate::registry::testing::{Answer, FakeRegistry, SessionBuilder};
 
 struct Place {

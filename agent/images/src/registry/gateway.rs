@@ -11,6 +11,8 @@ use coracle_common::cluster_images::{self, ErrorEntry, Errors};
 use coracle_http::listener::Connections;
 use coracle_http::places::ConnectionLimits;
 use coracle_http::server::{self, Service};
+use coracle_image_format::archive::digest_of;
+use coracle_image_format::reference::is_digest;
 use futures::future::BoxFuture;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE, WWW_AUTHENTICATE};
 use http::request::Parts;
@@ -20,8 +22,6 @@ use tokio::net::{TcpListener, TcpStream};
 use super::Credentials;
 use super::client::Session;
 use super::cluster::Grant;
-use crate::archive::digest_of;
-use crate::reference::is_digest;
 
 const HOST: Ipv4Addr = Ipv4Addr::LOCALHOST;
 /// A runtime opens one connection for each layer that it transfers at once.

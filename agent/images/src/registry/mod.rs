@@ -14,7 +14,6 @@
 //! | [`client`] | requests to one endpoint: authorization, redirects, retries |
 //! | [`cluster`] | the cluster's API as the registry of pushed images |
 //! | [`gateway`] | a loopback registry through which a CRI runtime pulls a pushed image |
-//! | [`manifest`] | manifests and indexes, the entry for this machine |
 //! | [`download`] | blobs on their way to the disk |
 //! | [`file`](mod@file) | downloads of other files, over the same transport |
 //! | [`error`] | what went wrong, in words that may be shown to users of pods |
@@ -32,7 +31,6 @@ pub mod download;
 pub mod error;
 pub mod file;
 pub mod gateway;
-pub mod manifest;
 pub mod provider;
 #[cfg(test)]
 pub mod testing;
@@ -44,6 +42,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
+use coracle_image_format::Reference;
 use parking_lot::Mutex;
 
 pub use credentials::{Credentials, Keyring};
@@ -53,7 +52,6 @@ use self::client::{Pauses, Session};
 use self::config::{ConfigFile, Endpoint, Tls};
 use self::provider::Providers;
 use self::transport::Clients;
-use crate::Reference;
 use coracle_common::cluster_images::DOMAIN;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::findings::Finding;

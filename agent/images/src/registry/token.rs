@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coracle_image_format::json::{self, Field};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use url::Url;
@@ -11,7 +12,6 @@ use url::form_urlencoded::Serializer;
 use super::credentials::Credentials;
 use super::error::RegistryError;
 use super::transport::{Clients, MAX_REDIRECTS, Request, describe, is_same_server, sensitive};
-use crate::json::{self, Field};
 
 /// Largest response of a token service.
 const MAX_TOKEN: u64 = 1 << 20;

@@ -303,8 +303,6 @@ pub fn pid_capacity() -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use coracle_host::threshold::is_short_of_disk;
-
     use super::*;
 
     fn observed(signal: Signal, available: u64, capacity: u64) -> Observations {
@@ -333,14 +331,6 @@ mod tests {
         let is_near = |before, now| thresholds.is_memory_nearly_short(&left(before), &left(now), 10.0);
         assert_eq!([is_near(1000, 990), is_near(500, 1000), is_near(50, 50)], [false; 3]);
         assert_eq!([is_near(1000, 900), is_near(150, 150)], [true; 2]);
-    }
-
-    #[test]
-    fn a_disk_is_short_when_both_its_share_and_its_room_are() {
-        const GIB: u64 = 1 << 30;
-        assert!(is_short_of_disk(GIB, 64 * GIB));
-        assert!(!is_short_of_disk(3 * GIB, 256 * GIB), "1 % of a big disk is room enough");
-        assert!(!is_short_of_disk(GIB, 10 * GIB), "a small disk is full to 95 %");
     }
 
     #[tokio::test]

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use coracle_apimachinery::ordering::Order;
 use coracle_common::evidence::container::{Complaint, Newline, OfContainer, Start, rejected_words};
-use coracle_images::ImageConfig;
+use coracle_image_format::ImageConfig;
 use coracle_runtime::{ContainerStatus, KeyValue, labels};
 use k8s_openapi::api::core::v1::Container;
 

@@ -8,11 +8,10 @@ use coracle_apimachinery::budget;
 use coracle_common::cluster_images::is_in_domain;
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
-use coracle_images::reference::{is_digest, is_identifier};
+use coracle_image_format::reference::{is_digest, is_identifier};
+use coracle_image_format::{ImageError, ImageResult, Reference, format_size};
 use coracle_images::registry::Keyring;
-use coracle_images::{
-    Image, ImageError, ImageResult, Progress, PullCredentials, PullPolicy, Reference, SecretRef, format_size,
-};
+use coracle_images::{Image, Progress, PullCredentials, PullPolicy, SecretRef};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
 

@@ -11,8 +11,9 @@
 use coracle_common::cluster_images::{self, DOMAIN};
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_host::events::EventType;
+use coracle_image_format::{ImageError, Reference};
 use coracle_images::registry::cluster::{Consumer, Grant, LookupError};
-use coracle_images::{Image, ImageError, PullPolicy, Reference};
+use coracle_images::{Image, PullPolicy};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::{image_pins, removed_images};

@@ -3,7 +3,7 @@
 use coracle_apimachinery::quantity::Quantity;
 use coracle_common::evidence::volume::{FullVolume, Medium};
 use coracle_common::findings::Code;
-use coracle_images::format_size;
+use coracle_image_format::format_size;
 
 use super::pods::Subject;
 use crate::cluster::Cluster;

@@ -3,8 +3,8 @@
 use coracle_apimachinery::redact;
 use coracle_common::cluster_images::{self, DOMAIN};
 use coracle_common::findings::Code;
-use coracle_images::BUILTIN_PREFIX;
-use coracle_images::Reference;
+use coracle_image_format::BUILTIN_PREFIX;
+use coracle_image_format::Reference;
 
 use super::containers::events_of;
 use super::pods::Subject;

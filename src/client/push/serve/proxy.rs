@@ -9,8 +9,8 @@ use coracle_apimachinery::client::{JSON, query_escape};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::cluster_images::{PREVIOUS_DIGEST_HEADER, Route, Target};
 use coracle_http::server;
-use coracle_images::archive::digest_of;
-use coracle_images::reference::is_tag;
+use coracle_image_format::archive::digest_of;
+use coracle_image_format::reference::is_tag;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use serde::{Deserialize, Serialize};
@@ -213,7 +213,7 @@ async fn tag_list(body: Body, repository: &str) -> Result<Response<Body>, Reject
 }
 
 fn pushed(route: Route<'_>, tag: &str, manifest: &[u8], may_have_moved: bool) -> Pushed {
-    let document: Document = coracle_images::json::parse(manifest).unwrap_or_default();
+    let document: Document = coracle_image_format::json::parse(manifest).unwrap_or_default();
     let parts = document.manifests.into_iter().flatten().chain(document.config).map(|part| part.digest);
     let name = Name {
         namespace: route.namespace.to_owned(),

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::cluster_images::{DOMAIN, ListedImage, Listing};
-use coracle_images::format_size;
+use coracle_image_format::format_size;
 use coracle_push::name::Namespace;
 use coracle_push::remote::Remote;
 

@@ -132,7 +132,7 @@ impl Scrubber {
 
 /// The API validates neither a container's image nor every name that a finding relates to. An invalid one may contain a password.
 fn hide_invalid_reference(key: &str, member: &mut Value) {
-    let is_invalid_image = |image: &str| !image.is_empty() && coracle_images::Reference::parse(image).is_err();
+    let is_invalid_image = |image: &str| !image.is_empty() && coracle_image_format::Reference::parse(image).is_err();
     if key == "image" && member.as_str().is_some_and(is_invalid_image) {
         *member = redact::HIDDEN.into();
     } else if key == "related" {

@@ -87,7 +87,7 @@ impl Tasks {
 
     /// A name that somebody chose with `ctr run` could be part of any cgroup's, so only random ids count.
     pub fn extend<'a>(&mut self, ids: impl Iterator<Item = &'a str>) {
-        self.0.extend(ids.filter(|id| coracle_images::reference::is_identifier(id)).map(str::to_owned));
+        self.0.extend(ids.filter(|id| coracle_image_format::reference::is_identifier(id)).map(str::to_owned));
     }
 
     pub fn is_any_running(&self) -> bool {

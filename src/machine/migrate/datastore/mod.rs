@@ -19,8 +19,8 @@ use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::body::BoxError;
 use coracle_common::grpc::GrpcError;
+use coracle_image_format::format_size;
 use coracle_images::collect::disk;
-use coracle_images::format_size;
 use serde::{Deserialize, Serialize};
 
 pub use self::damage::Unusable;

@@ -8,11 +8,11 @@ use coracle_agent::cri::endpoint::{CHANGE_TIMEOUT, CallError, Endpoint};
 use coracle_agent::cri::messages::{self as cri, Map, Text};
 use coracle_agent::messages;
 use coracle_common::grpc::Metadata;
-use coracle_images::Reference;
-use coracle_images::archive::{ArchivedImage, digest_of};
-use coracle_images::config::parse_config;
-use coracle_images::reference::is_digest;
-use coracle_images::registry::manifest::{MAX_MANIFEST, Manifest};
+use coracle_image_format::Reference;
+use coracle_image_format::archive::{ArchivedImage, digest_of};
+use coracle_image_format::config::parse_config;
+use coracle_image_format::manifest::{MAX_MANIFEST, Manifest};
+use coracle_image_format::reference::is_digest;
 
 use super::ImagesError;
 use crate::containers::containerd::{SOCKET, runtime};

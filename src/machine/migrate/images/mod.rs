@@ -8,8 +8,9 @@ use std::path::Path;
 
 use coracle_agent::cri::endpoint::CallError;
 use coracle_apimachinery::error_chain::explain;
+use coracle_image_format::{ImageError, format_size};
+use coracle_images::ImageStore;
 use coracle_images::collect::{Thresholds, disk};
-use coracle_images::{ImageError, ImageStore, format_size};
 use coracle_runtime::RuntimeError;
 
 use self::containerd::{Containerd, Layer, Listed};

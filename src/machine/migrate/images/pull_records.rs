@@ -5,8 +5,9 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use coracle_apimachinery::json;
-use coracle_images::archive::digest_of;
-use coracle_images::{ImageError, ImageStore, Reference, SecretRef};
+use coracle_image_format::archive::digest_of;
+use coracle_image_format::{ImageError, Reference};
+use coracle_images::{ImageStore, SecretRef};
 use serde::Deserialize;
 
 /// Below the kubelet's root. A file is named by the digest of the image's id.
@@ -46,7 +47,7 @@ pub(super) fn apply(kubelet_root: &Path, store: &ImageStore, id: &str) -> Result
 
 #[cfg(test)]
 mod tests {
-    use coracle_images::archive::ArchivedImage;
+    use coracle_image_format::archive::ArchivedImage;
     use coracle_images::registry::Credentials;
     use coracle_images::{PullCredentials, PullPolicy};
     use sha2::{Digest, Sha256};

@@ -404,6 +404,6 @@ fn time(value: &[u8]) -> io::Result<Time> {
     Ok((seconds, if value.starts_with(b"-") { 0 } else { nanoseconds }))
 }
 
-pub(crate) fn invalid(why: impl Into<String>) -> io::Error {
+pub fn invalid(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
 }

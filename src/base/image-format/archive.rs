@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 
 use super::bounds::{SMALL, check_room};
 use super::compression::{Compression, MAGIC_LENGTH};
-use super::hasher::Hasher;
 use super::tar_reader::{Kind, Reader, clean, invalid};
 use super::{ImageError, ImageResult};
+use crate::Hasher;
 
 /// Largest manifest, index or configuration.
 pub const MAX_JSON: u64 = 8 << 20;
@@ -211,7 +211,7 @@ pub fn compression(file: &File, start: u64, length: u64) -> io::Result<Compressi
 }
 
 /// The content of a file that may be compressed, read from where the file stands: its start.
-pub(crate) fn decompressed(file: File) -> io::Result<Box<dyn Read + Send>> {
+pub fn decompressed(file: File) -> io::Result<Box<dyn Read + Send>> {
     compression(&file, 0, u64::MAX)?.decoder(file)
 }
 

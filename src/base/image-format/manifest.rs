@@ -7,10 +7,11 @@ use http::{HeaderMap, HeaderValue};
 
 use crate::config::parse_config;
 use crate::json::{self, Field, fields};
-use crate::overlay::MAX_LAYERS;
 use crate::platform::{Fit, Platform};
 use crate::reference::is_digest;
 
+/// Layers of an image. overlayfs stacks 500, one of which may be needed for implied folders.
+pub const MAX_LAYERS: usize = 499;
 /// Largest manifest or index, as in the distribution specification.
 pub const MAX_MANIFEST: u64 = 4 << 20;
 /// Manifests and nested indexes that one [`Search`] reads.

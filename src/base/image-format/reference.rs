@@ -4,6 +4,9 @@
 
 use super::{ImageError, ImageResult};
 
+/// Images under this name are made from the program itself.
+pub const BUILTIN_PREFIX: &str = "coracle.local/";
+
 /// A full name: `domain/path` with a tag, a digest, or both.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reference {

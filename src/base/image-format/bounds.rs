@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::os::fd::AsFd;
 
 use coracle_common::files::block_size;
-use coracle_host::threshold::is_short_of_disk;
+use coracle_common::room::is_short_of_disk;
 use nix::errno::Errno;
 
 /// Bytes of an archive that belong to no file, and that may follow its end.

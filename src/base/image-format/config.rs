@@ -3,14 +3,45 @@
 use std::collections::BTreeMap;
 
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use super::ImageConfig;
 use super::json::{self, Field, fields};
 use super::platform::{Fit, Platform};
 
 /// Characters of a platform's name that are kept.
 const PLATFORM_MAX: usize = 40;
+
+/// The part of an image's configuration that running it needs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ImageConfig {
+    /// `user`, `uid`, `user:group`, `uid:gid`; empty is root.
+    pub user: String,
+    pub env: Vec<String>,
+    #[serde(deserialize_with = "stored_entrypoint")]
+    pub entrypoint: Vec<String>,
+    pub cmd: Vec<String>,
+    pub working_dir: String,
+    pub stop_signal: String,
+    pub volumes: Vec<String>,
+    pub labels: BTreeMap<String, String>,
+    /// The platform that the image states, such as `linux/arm64`, if this machine's processor does not run it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub foreign_platform: String,
+}
+
+impl ImageConfig {
+    /// The user as a number when it is written as one (CRI's `uid`), for the kubelet's `runAsNonRoot` check.
+    pub fn uid(&self) -> Option<i64> {
+        let user = self.user.split(':').next().unwrap_or("");
+        if user.is_empty() { Some(0) } else { user.parse().ok() }
+    }
+
+    /// The user's name when it is not a number (CRI's `username`).
+    pub fn username(&self) -> &str {
+        if self.uid().is_some() { "" } else { self.user.split(':').next().unwrap_or("") }
+    }
+}
 
 /// What is read from a configuration.
 pub struct ParsedConfig {
@@ -81,7 +112,7 @@ pub fn parse_config(text: &[u8]) -> Result<ParsedConfig, serde_json::Error> {
 }
 
 /// Reads the entrypoint from the store's index, where it may be stored as the image spelled it.
-pub(crate) fn stored_entrypoint<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+fn stored_entrypoint<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     Vec::deserialize(deserializer).map(effective_entrypoint)
 }
 

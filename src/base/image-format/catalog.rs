@@ -7,7 +7,7 @@ use super::config::parse_config;
 use super::json::{self, Field, fields};
 use super::platform::{Fit, Platform};
 use super::{ImageResult, Reference};
-use crate::registry::manifest::{Descriptor, Manifest, Search};
+use crate::manifest::{Descriptor, Manifest, Search};
 
 /// What an archive holds for this machine.
 #[derive(Debug, Default)]
