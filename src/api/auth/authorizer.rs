@@ -3,8 +3,9 @@
 use super::authz_config::{AuthorizationConfig, Mode};
 use super::node::{self, NodeGraph};
 use super::rbac::{self, RbacIndex, Rules, Verdict};
-use super::routes::{self, Callers, Entrance};
+use super::routes;
 use super::{Attributes, Decision, Identity, UserInfo, identity, impersonation};
+use coracle_common::routes::{Callers, Entrance};
 use coracle_storage::live::Live;
 use coracle_storage::objects::{ObjectError, Objects};
 use coracle_store::Store;
@@ -62,7 +63,7 @@ impl Authorizer {
         // The row binds a constrained impersonator too. Without a row, administrators go on to a 404.
         let method = impersonation::underlying_verb(attributes.verb);
         let callers = routes::callers(Entrance::Api, method, attributes.path).unwrap_or(Callers::Administrators);
-        let is_included = Box::pin(callers.include_user(self, user, attributes)).await;
+        let is_included = Box::pin(routes::includes_user(callers, self, user, attributes)).await;
         if is_included { decision } else { Decision::deny(callers.refusal()) }
     }
 

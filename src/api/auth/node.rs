@@ -1,11 +1,12 @@
 //! The node authorizer: a kubelet reads only what the pods bound to it refer to.
 
 use super::rbac::PolicyRule;
-use super::routes::{self, Callers, Entrance};
+use super::routes;
 use super::{Attributes, Decision};
 use coracle_apimachinery::intern::Interned;
 use coracle_apimachinery::json::items;
 use coracle_apimachinery::kubernetes;
+use coracle_common::routes::{Callers, Entrance};
 use coracle_storage::live::Fold;
 use coracle_storage::objects::{ObjectError, Objects};
 use coracle_store::KeyValue;

@@ -7,6 +7,7 @@
 //! | [`cluster_images`] | the names and the protocol of the images that are pushed to the cluster |
 //! | [`deleted_pods`] | the protocol for the logs of deleted pods |
 //! | [`dns`] | DNS messages, and name resolution without the C library |
+//! | [`endpoint`] | a typed request to a node or a server, and why it has failed |
 //! | [`evidence`] | what nodes and servers have observed about applications |
 //! | [`exposition`] | the formats in which metrics are served |
 //! | [`files`] | atomic file writes and folder changes |
@@ -24,6 +25,7 @@
 //! | [`pod`] | rules that depend only on a pod's specification |
 //! | [`pod_key`] | the keys of pod certificates, and the requests that prove them |
 //! | [`query`] | query strings |
+//! | [`routes`] | every route of Coracle's own, and who may call it |
 //! | [`server_hints`] | addresses of servers that the administrator has supplied |
 //! | [`room`] | whether a snapshot or a binary fits on its disk |
 #![forbid(unsafe_code)]
@@ -32,6 +34,7 @@ pub mod child;
 pub mod cluster_images;
 pub mod deleted_pods;
 pub mod dns;
+pub mod endpoint;
 pub mod evidence;
 pub mod exposition;
 pub mod files;
@@ -50,6 +53,7 @@ pub mod pod;
 pub mod pod_key;
 pub mod query;
 pub mod room;
+pub mod routes;
 pub mod server_hints;
 
 pub use coracle_apimachinery::pem;

@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::process::Stdio;
 
-use coracle_auth::routes::{Callers, Entrance, ROUTES, Route};
+use coracle_common::routes::{Callers, Entrance, ROUTES, Route};
 use serde_json::{Value, json};
 
 use crate::assert_eventually;
@@ -35,7 +35,7 @@ impl Caller<'_> {
     fn is_served(&self, source: usize, route: &Route, join: &Value) -> bool {
         let prefix = match route.entrance {
             Entrance::Protocol => return self.is_connected(route.path),
-            Entrance::NodeProxy => "/api/v1/nodes/n1/proxy",
+            Entrance::NodeProxy | Entrance::Link => "/api/v1/nodes/n1/proxy",
             Entrance::Api | Entrance::Listener => "",
         };
         let mut body = join.clone();
@@ -44,6 +44,9 @@ impl Caller<'_> {
         }
         let (method, path) = (route.method.replace('*', "GET"), format!("{prefix}{}", route.path.replace('*', "0")));
         let (code, text) = self.call(source, &method, &path, &body);
+        if route.entrance == Entrance::Link {
+            return ![401, 403, 404].contains(&code);
+        }
         assert!(![0, 404, 429].contains(&code), "{method} {path}: {code} {text}");
         !matches!((code, route.callers), (401 | 403, _) | (400, Callers::Secret))
     }

@@ -11,7 +11,8 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::budget::Lazy;
 use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::status::Status;
-use coracle_auth::routes::{self, Entrance};
+use coracle_auth::routes;
+use coracle_common::routes::Entrance;
 use coracle_http::Io;
 use coracle_http::client::{Http1Options, http1};
 use coracle_storage::object;
@@ -76,7 +77,7 @@ pub async fn proxy(call: &Call<'_>, incoming: Incoming) -> Result<Response<Body>
             // A constraint that names `nodes/proxy` does not open these routes, as a role that names it does not.
             let constrained = call.identity.constraint().and(call.identity.impersonator());
             for user in std::iter::once(call.identity.user()).chain(constrained) {
-                if !callers.include_user(call.server.authorizer(), user, &call.info.attributes()).await {
+                if !routes::includes_user(callers, call.server.authorizer(), user, &call.info.attributes()).await {
                     return Err(call.info.forbidden(user, callers.refusal()));
                 }
             }

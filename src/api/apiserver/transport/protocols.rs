@@ -8,8 +8,9 @@
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
 use coracle_auth::pki::server_name;
-use coracle_auth::routes::{self, Entrance};
+use coracle_auth::routes;
 use coracle_auth::{PeerCertificate, UserInfo};
+use coracle_common::routes::Entrance;
 use coracle_http::Io;
 use coracle_http::progress::Progress;
 use futures::future::BoxFuture;
@@ -134,7 +135,7 @@ impl Protocols {
     /// The handler of a protocol, if its row in [`routes`] includes the peer.
     pub fn handler(&self, alpn: &[u8], peer: &PeerIdentity) -> Option<Handler> {
         let callers = routes::callers(Entrance::Protocol, "", std::str::from_utf8(alpn).ok()?).ok()?;
-        if !callers.include_peer(Some(&peer.user)) {
+        if !routes::includes_peer(callers, Some(&peer.user)) {
             tracing::debug!(user = peer.user.name, reason = callers.refusal(), "refused a connection");
             return None;
         }
@@ -148,7 +149,7 @@ impl Protocols {
 /// 404 without a row, 401 without the certificate that the row requires.
 pub fn authorize(request: &Request<Body>, peer: &PeerCertificate) -> Result<(), Status> {
     let callers = routes::callers(Entrance::Listener, request.method().as_str(), request.uri().path())?;
-    let is_included = callers.include_peer(identity(peer.clone()).as_ref().map(|peer| &*peer.user));
+    let is_included = routes::includes_peer(callers, identity(peer.clone()).as_ref().map(|peer| &*peer.user));
     if is_included { Ok(()) } else { Err(Status::unauthorized()) }
 }
 

@@ -52,6 +52,14 @@ pub enum Observer<'a> {
     Server,
 }
 
+/// A machine whose evidence could not be collected.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Missing {
+    pub machine: String,
+    pub cause: String,
+}
+
 /// One observation.
 pub trait Entry {
     /// The namespace whose users may see the entry.
@@ -77,10 +85,13 @@ macro_rules! kinds {
                 #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "encoding::bounded")]
                 pub $field: Vec<$entry>,
             )*
+            /// Only the API reports these. What a machine sends here is discarded.
+            #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "encoding::bounded")]
+            pub missing: Vec<Missing>,
         }
 
         impl Evidence {
-            pub const EMPTY: Evidence = Evidence { $($field: Vec::new(),)* };
+            pub const EMPTY: Evidence = Evidence { $($field: Vec::new(),)* missing: Vec::new() };
 
             /// Appends the entries of `other`.
             pub fn merge(&mut self, other: Evidence) {
