@@ -197,7 +197,7 @@ fn store_options(node: &crate::Options, directory: &str) -> Options {
         ViewEngine::Memory => EngineKind::Memory,
         ViewEngine::Sled { cache_capacity } => EngineKind::Sled { dir: node.data_dir.join(directory), cache_capacity },
     };
-    Options { backend, watch_index: node.watch_index, observer: node.observer, ..Options::memory() }
+    Options { backend, watch_index: node.watch_index, ..Options::memory() }
 }
 
 fn fill(

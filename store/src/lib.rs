@@ -17,7 +17,6 @@
 //! | [`index`] | watchers grouped by something in the values |
 //! | `hub` | routes events to the rings of those who watch them |
 //! | [`decoder`] | values that are stored encrypted and read in the clear |
-//! | [`observer`] | a key whose changes are reported before readers see them |
 //! | `view` | reads at a revision: memory over the engine |
 //! | `recent` | what changed lately: all versions that can still be read, and the events |
 //! | `block` | superseded values, packed |
@@ -50,7 +49,6 @@ pub mod engine;
 mod hub;
 pub mod idle;
 pub mod index;
-pub mod observer;
 mod reader;
 mod recent;
 mod rows;
@@ -63,7 +61,6 @@ pub mod writer;
 
 pub use engine::EngineKind;
 pub use index::WatchIndex;
-pub use observer::KeyObserver;
 pub use reader::Reader;
 pub use store::{Options, Pinned, SnapshotMeta, Store, StoreError};
 pub use types::{

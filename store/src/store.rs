@@ -15,7 +15,6 @@ use crate::engine::sled::Sled;
 use crate::engine::{Engine, EngineError, EngineKind};
 use crate::hub::Hub;
 use crate::index::WatchIndex;
-use crate::observer::KeyObserver;
 use crate::rows;
 use crate::spill::Spill;
 use crate::types::{KeyValue, RangeRequest, RangeResponse};
@@ -34,8 +33,6 @@ pub struct Options {
     pub memory: usize,
     /// What [`Store::watch_indexed`] selects by.
     pub watch_index: Option<WatchIndex>,
-    /// Who follows one key ahead of all readers.
-    pub observer: Option<KeyObserver>,
 }
 
 /// Rows that a range makes room for at once, at most.
@@ -51,13 +48,7 @@ pub const ROW_CACHE: u64 = 4 << 20;
 impl Options {
     /// Everything in memory.
     pub fn memory() -> Self {
-        Options {
-            backend: EngineKind::Memory,
-            watch_buffer: WATCH_BUFFER,
-            memory: MEMORY,
-            watch_index: None,
-            observer: None,
-        }
+        Options { backend: EngineKind::Memory, watch_buffer: WATCH_BUFFER, memory: MEMORY, watch_index: None }
     }
 
     /// sled in `dir`.
@@ -117,7 +108,6 @@ pub(crate) struct Shared {
     pub generation: AtomicU64,
     pub hub: Hub,
     pub watch_index: Option<WatchIndex>,
-    pub observer: Option<KeyObserver>,
     pub decoder: OnceLock<Decoder>,
     pub leases: Mutex<HashMap<u64, Lease>>,
 }
@@ -162,14 +152,10 @@ impl Store {
                 generation: AtomicU64::new(0),
                 hub: Hub::new(options.watch_buffer),
                 watch_index: options.watch_index,
-                observer: options.observer,
                 leases: Mutex::new(leases),
                 decoder: OnceLock::new(),
             }),
         };
-        if let Some(observer) = options.observer {
-            (observer.observe)(store.get(observer.key)?.as_ref().map(|kv| &kv.value[..]));
-        }
         Ok((store.clone(), Writer::new(store, Spill::new(&options.backend), meta.unwrap_or_default())))
     }
 

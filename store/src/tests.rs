@@ -296,31 +296,6 @@ fn sled_comes_back_as_it_was_left() {
 }
 
 #[test]
-fn an_observer_gets_its_key_at_the_start_after_writes_and_from_snapshots() {
-    static SEEN: parking_lot::Mutex<Vec<Option<Vec<u8>>>> = parking_lot::Mutex::new(Vec::new());
-    let observer = Some(KeyObserver { key: b"a", observe: |value| SEEN.lock().push(value.map(<[u8]>::to_vec)) });
-    let dir = tempfile::tempdir().unwrap();
-    let open = || {
-        let (store, writer) = Store::open(Options { observer, ..Options::sled(dir.path()) }).unwrap();
-        Fixture { store, writer, _dir: None }
-    };
-    let mut f = open();
-    f.put("a", "1");
-    f.put("b", "other");
-    let (meta, rows) = {
-        let pinned = f.writer.pin();
-        (pinned.meta().clone(), pinned.rows().collect::<Vec<_>>())
-    };
-    f.delete("a");
-    f.writer.restore(meta, rows.into_iter()).unwrap();
-    f.writer.flush().unwrap();
-    drop(f);
-    drop(open());
-    let one = || Some(b"1".to_vec());
-    assert_eq!(*SEEN.lock(), [None, one(), None, one(), one()]);
-}
-
-#[test]
 fn commands_survive_encoding_and_damage_is_an_error() {
     let txn = Txn {
         compare: vec![

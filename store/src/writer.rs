@@ -110,9 +110,6 @@ impl Writer {
                 };
             }
         }
-        if let Some(observer) = shared.observer {
-            observer.follow(&events);
-        }
         let publish = || shared.revision.store(after, Ordering::Release);
         if restarted {
             shared.hub.restart(after, publish);
@@ -153,13 +150,9 @@ impl Writer {
         let mut batch = Batch::default();
         batch.put(rows::UNFINISHED, Bytes::new());
         engine.write(std::mem::take(&mut batch)).map_err(StoreError::from)?;
-        let mut observed = None;
         let mut bytes = 0;
         for kv in kvs {
             let kv = kv?;
-            if shared.observer.is_some_and(|observer| kv.key[..] == *observer.key) {
-                observed = Some(kv.value.to_vec());
-            }
             if kv.lease != 0 {
                 batch.put(rows::lease_key_row(kv.lease, &kv.key), Bytes::new());
             }
@@ -180,9 +173,6 @@ impl Writer {
         batch.remove(rows::UNFINISHED);
         engine.write(batch).map_err(StoreError::from)?;
         *shared.leases.lock() = snapshot.leases.iter().map(|(id, ttl)| (*id, Lease::new(*ttl))).collect();
-        if let Some(observer) = shared.observer {
-            (observer.observe)(observed.as_deref());
-        }
         shared.compacted.store(snapshot.revision, Ordering::Release);
         shared.hub.restart(snapshot.revision, || shared.revision.store(snapshot.revision, Ordering::Release));
         shared.generation.fetch_add(1, Ordering::AcqRel);

@@ -74,7 +74,7 @@ fn status_shows_the_verdict_then_problems_then_nodes_and_workloads_and_internals
 
     let json: Value = serde_json::from_str(&server.coracle(&["status", "-o", "json", "--verbose"])).unwrap();
     let keys = Vec::from_iter(json.as_object().unwrap().keys().map(String::as_str)).join(" ");
-    let expected = "address advice apiAddresses certificates clock disk diskUsage emulation id leader members name offsite \
+    let expected = "address advice apiAddresses certificates clock disk diskUsage id leader members name offsite \
                     paths pending problems role rotation trafficTotals unchecked upgrade url version";
     assert_eq!(keys, expected);
 }

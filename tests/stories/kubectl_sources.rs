@@ -150,7 +150,7 @@ fn kubectl_is_fetched_once_from_a_mirror_and_then_works_offline() {
 #[test]
 fn the_kubectl_of_the_previous_release_is_used_while_the_registry_is_unreachable() {
     let machine = Machine::new("http://127.0.0.1:5000");
-    let previous = machine.path(&format!("data/bin/kubectl-{}", coracle_apimachinery::kubernetes::EMULATED_RELEASE));
+    let previous = machine.path("data/bin/kubectl-v1.35.4");
     run(Command::new("install").args(["-D", "/usr/bin/printenv"]).arg(previous));
     let tries_to_fetch = || assert_ran(machine.kubectl(&[], &binary())).contains("failed to fetch");
     assert_eq!([tries_to_fetch(), tries_to_fetch()], [true, false]);

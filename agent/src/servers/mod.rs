@@ -13,7 +13,6 @@
 //! | `transfers` | a connection of its own for pushed images |
 //! | `gzip` | decodes compressed responses |
 //! | `detour` | the lease of a server's own node, while that server lags behind a slow link |
-//! | `served` | the version of the API, from the servers' responses |
 //! | [`tunnels`] | keeps one tunnel to every known server |
 //! | [`relay`] | connections to the servers' relay hubs |
 //!
@@ -34,7 +33,6 @@ pub mod list;
 pub mod pool;
 pub mod relay;
 mod routes;
-mod served;
 pub(crate) mod transfers;
 pub mod tunnels;
 

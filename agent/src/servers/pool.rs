@@ -21,7 +21,6 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::{Backoff, ByteCost, Client, WaitForServer};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::failover::LEASE_NAMESPACE;
-use coracle_apimachinery::kubernetes;
 use futures::StreamExt;
 use futures::future::{BoxFuture, maybe_done};
 use futures::stream::FuturesUnordered;
@@ -34,7 +33,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::channel::{Channel, ChannelError, READY_TIMEOUT};
-use super::{Servers, gzip, served};
+use super::{Servers, gzip};
 
 /// How often the server in use is asked whether it is ready.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
@@ -148,7 +147,6 @@ impl Pool {
             request
         };
         let safe = matches!(parts.method, Method::GET | Method::HEAD);
-        let minor = kubernetes::served();
         let channel = self.acquire(patient, None).await?;
         match self.attempt(&channel, request(), safe).await {
             Ok(response) => {
@@ -158,7 +156,6 @@ impl Pool {
                 if matches!(response.status().as_u16(), 500 | 503 | 504) {
                     self.inner.doubt.notify_one();
                 }
-                served::follow(minor, &parts, &response);
                 Ok(gzip::decode(response.map(Body::new)))
             }
             Err(Failure { error, unsent }) => {
@@ -169,7 +166,6 @@ impl Pool {
                 tracing::debug!(%error, "retrying the request on another server");
                 let other = self.acquire(patient, Some(&channel)).await?;
                 let answer = self.attempt(&other, request(), safe).await.map_err(|failure| failure.error)?;
-                served::follow(minor, &parts, &answer);
                 Ok(gzip::decode(answer.map(Body::new)))
             }
         }

@@ -7,7 +7,6 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::ordering::Gather;
 
 use super::VolumeError;
@@ -151,8 +150,7 @@ fn link_names(target: &Path, payload: &Payload) -> Result<(), VolumeError> {
         let link = target.join(name);
         if fs::symlink_metadata(&link).is_err() {
             symlink(Path::new(DATA).join(name), &link).map_err(VolumeError::io("link", &link))?;
-            // The previous release could not follow it for a subPath.
-            if owner.is_some() && kubernetes::serves(37) {
+            if owner.is_some() {
                 std::os::unix::fs::lchown(&link, *owner, None).map_err(VolumeError::io("chown", link))?;
             }
         }

@@ -21,8 +21,6 @@ pub struct Options {
     pub backend: ViewEngine,
     /// What watchers of the state may be grouped by.
     pub watch_index: Option<coracle_store::WatchIndex>,
-    /// Who follows one key of the state ahead of all readers.
-    pub observer: Option<coracle_store::KeyObserver>,
     /// What people call this member.
     pub name: String,
     /// `host:port` (an IP literal) at which peers reach this member.
@@ -57,7 +55,6 @@ impl Options {
             data_dir: data_dir.into(),
             backend: ViewEngine::Sled { cache_capacity: coracle_store::store::ROW_CACHE },
             watch_index: None,
-            observer: None,
             name: String::new(),
             address: String::new(),
             hardware: Fingerprint::default(),

@@ -42,12 +42,6 @@ impl Configured {
             validating_webhooks: joined(self.validating_webhooks, later.validating_webhooks),
         }
     }
-
-    /// The webhooks alone.
-    #[must_use]
-    pub fn without_policies(self) -> Configured {
-        Configured { mutating_policies: Arc::default(), validating_policies: Arc::default(), ..self }
-    }
 }
 
 fn joined<T: Clone>(first: Arc<[T]>, second: Arc<[T]>) -> Arc<[T]> {

@@ -69,7 +69,6 @@ pub mod webhooks;
 pub use request::{Operation, Request, Warnings};
 
 use configurations::{Configurations, Configured};
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::status::Status;
 use coracle_auth::Authorizer;
 use coracle_common::dns::resolve::Resolver;
@@ -195,13 +194,11 @@ impl Admission {
 
     /// The webhooks and policies that a request passes: first the static ones.
     fn configured(&self, request: &Request<'_>) -> Result<Configured, Status> {
-        let is_review = matching::is_review(request);
-        if is_review && kubernetes::serves(matching::REVIEWS_EXCLUDED_SINCE) {
+        if matching::is_review(request) {
             return Ok(Configured::default());
         }
         let stored = self.stored(request)?;
-        let all = self.manifests().iter().fold(stored, |later, directory| directory.configured().before(later));
-        Ok(if is_review { all.without_policies() } else { all })
+        Ok(self.manifests().iter().fold(stored, |later, directory| directory.configured().before(later)))
     }
 
     /// Those of the API.

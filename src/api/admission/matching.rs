@@ -10,8 +10,8 @@ use serde_json::Value;
 /// The API group of webhook configurations, policies and bindings.
 pub const CONFIGURATION_GROUP: &str = "admissionregistration.k8s.io";
 
-/// Group and resource of the reviews, on which authentication and authorization in other servers depend. No policy sees them,
-/// and from [`REVIEWS_EXCLUDED_SINCE`] on no webhook does.
+/// Group and resource of the reviews, on which authentication and authorization in other servers depend. No policy or webhook
+/// sees them.
 pub const REVIEWS: [(&str, &str); 6] = [
     ("authentication.k8s.io", "selfsubjectreviews"),
     ("authentication.k8s.io", "tokenreviews"),
@@ -20,8 +20,6 @@ pub const REVIEWS: [(&str, &str); 6] = [
     ("authorization.k8s.io", "selfsubjectrulesreviews"),
     ("authorization.k8s.io", "subjectaccessreviews"),
 ];
-/// The minor version that turned on `ExcludeAdmissionWebhookVirtualResources`.
-pub const REVIEWS_EXCLUDED_SINCE: u32 = 37;
 
 /// `RuleWithOperations`, for policies with names.
 #[derive(Clone, Debug, Default, Deserialize)]

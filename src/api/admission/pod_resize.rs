@@ -1,6 +1,5 @@
 //! PodResizeValidator: a resize that its node could never grant is refused, instead of staying `Infeasible`.
 
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::quantity::Quantity;
 use coracle_apimachinery::resource::{self, PodResources, ResourceList};
 use coracle_apimachinery::status::Status;
@@ -8,12 +7,9 @@ use serde_json::{Value, json};
 
 use super::{Request, World};
 
-/// The minor version that added the plug-in.
-const SINCE: u32 = 36;
-
 /// Refuses a resize on a node that is too small or does not run Linux.
 pub fn validate(world: &World, request: &Request<'_>) -> Result<(), Status> {
-    let applies = request.is_sub("", "pods", "resize") && request.updates() && kubernetes::serves(SINCE);
+    let applies = request.is_sub("", "pods", "resize") && request.updates();
     let Some(old) = request.old.filter(|_| applies) else { return Ok(()) };
     let spec = &request.object["spec"];
     let name = spec["nodeName"].as_str().unwrap_or_default();

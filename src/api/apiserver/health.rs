@@ -3,7 +3,7 @@
 use crate::routing::query::Query;
 use crate::transport::protocols::Protocols;
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::kubernetes::{self, EMULATED_RELEASE, MINOR, RELEASE};
+use coracle_apimachinery::kubernetes::{GIT_VERSION, MINOR};
 use coracle_apimachinery::metrics::{HEALTH_ENDPOINTS, Text};
 use coracle_http::server::respond;
 use http::{HeaderValue, Response, StatusCode, header};
@@ -127,19 +127,16 @@ fn go_arch() -> &'static str {
     }
 }
 
-/// `/version`. Under emulation, upstream reports its binary's version in `minor` and `gitVersion`. Clients and charts choose
-/// kinds and fields by those two, so here they are the served version too.
+/// `/version`.
 pub fn version() -> Response<Body> {
-    let minor = kubernetes::served();
-    let release = if minor < MINOR { EMULATED_RELEASE } else { RELEASE };
     let version = json!({
         "major": "1",
-        "minor": minor.to_string(),
+        "minor": MINOR.to_string(),
         "emulationMajor": "1",
-        "emulationMinor": minor.to_string(),
+        "emulationMinor": MINOR.to_string(),
         "minCompatibilityMajor": "1",
-        "minCompatibilityMinor": (minor - 1).to_string(),
-        "gitVersion": format!("{release}{}", kubernetes::BUILD_SUFFIX),
+        "minCompatibilityMinor": (MINOR - 1).to_string(),
+        "gitVersion": GIT_VERSION,
         "gitCommit": option_env!("CORACLE_GIT_COMMIT").unwrap_or_default(),
         "gitTreeState": "clean",
         "buildDate": option_env!("CORACLE_BUILD_DATE").unwrap_or("1970-01-01T00:00:00Z"),

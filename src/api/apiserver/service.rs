@@ -334,7 +334,7 @@ impl ApiServer {
             flowcontrol::mark(&mut response, &class);
         }
         if parts.extensions.get::<Identity>().is_some_and(|identity| identity.user().as_node().is_some()) {
-            response.headers_mut().insert(kubernetes::SERVED_HEADER, kubernetes::served().into());
+            response.headers_mut().insert(kubernetes::SERVED_HEADER, kubernetes::MINOR.into());
         }
         response
     }
@@ -456,11 +456,11 @@ impl ApiServer {
             return Ok(handler(info.path.to_owned(), Request::from_parts(parts.clone(), body)).await);
         }
         let mut snapshot = self.inner.registry.snapshot();
-        let is_known = (is_builtin_group(info.group) && kubernetes::serves(kubernetes::MINOR))
+        let is_known = is_builtin_group(info.group)
             || snapshot.find(info.group, info.version, info.resource).is_some()
             || snapshot.remote_at(info.path).is_some();
         if !is_known {
-            // Another server may have accepted the definition, or raised the cluster version, just now.
+            // Another server may have accepted the definition just now.
             self.backend().barrier().await?;
             snapshot = self.inner.registry.snapshot();
         }
@@ -574,13 +574,13 @@ impl ApiServer {
         if info.path.trim_end_matches('/') == "/version" {
             return Ok(health::version());
         }
-        if zpages::paths().contains(&info.path) {
+        if zpages::PATHS.contains(&info.path) {
             return self.inner.pages.answer(info.path, headers);
         }
         let (snapshot, aggregator) = (self.inner.registry.snapshot(), &self.inner.aggregator);
         if info.path == "/" {
             let mut others = self.inner.health.paths();
-            others.extend(zpages::paths().iter().map(|path| (*path).to_owned()));
+            others.extend(zpages::PATHS.iter().map(|path| (*path).to_owned()));
             others.extend(self.inner.paths.read().iter().map(|(path, _)| path.clone()));
             return Ok(discovery::root(&snapshot, others));
         }

@@ -3,7 +3,6 @@
 use crate::routing::call::add_warnings;
 use crate::routing::negotiate::{self, Format, JSON, YAML};
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::status::Status;
 use coracle_apimachinery::statusz::{Statusz, heading};
 use coracle_http::server::respond;
@@ -41,10 +40,8 @@ impl Default for Pages {
     }
 }
 
-/// The pages of the served version.
-pub fn paths() -> &'static [&'static str] {
-    if kubernetes::serves(36) { &[FLAGZ, STATUSZ] } else { &[] }
-}
+/// The paths of all pages.
+pub const PATHS: [&str; 2] = [FLAGZ, STATUSZ];
 
 impl Pages {
     /// Sets what `/flagz` shows to roles for monitoring, so it must hold no secret. Only the first call counts.
@@ -123,8 +120,6 @@ mod tests {
         let accept = [("accept", "application/json;v=v1beta1;g=config.k8s.io;as=Statusz")];
         let (_, page) = h.send("GET", STATUSZ, &accept, Value::Null).await;
         assert_eq!(page["metadata"]["name"], COMPONENT, "{page}");
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert_eq!(h.get(STATUSZ).await.0, 404);
     }
 
     #[tokio::test]

@@ -5,7 +5,6 @@ use super::routes;
 use super::{Attributes, Decision};
 use coracle_apimachinery::intern::Interned;
 use coracle_apimachinery::json::items;
-use coracle_apimachinery::kubernetes;
 use coracle_common::routes::{Callers, Entrance};
 use coracle_storage::live::Fold;
 use coracle_storage::objects::{ObjectError, Objects};
@@ -420,9 +419,6 @@ impl NodeRequest<'_> {
 
     fn pod_certificate_request(&self) -> Answer {
         let request = self.request;
-        if !kubernetes::serves(37) {
-            return Ok(no_opinion(""));
-        }
         if !request.subresource.is_empty() {
             return Ok(no_opinion("nodes may not access the status subresource of PodCertificateRequests"));
         }

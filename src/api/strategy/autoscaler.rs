@@ -1,12 +1,11 @@
 //! HorizontalPodAutoscalers.
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
-use coracle_apimachinery::{kubernetes, names};
+use coracle_apimachinery::names;
 use serde_json::{Value, json};
 
 use super::Strategy;
 use super::field::Field;
-use super::gated::Gated;
 use super::resources::container_resource_name;
 
 const WINDOW_MAX: i64 = 3600;
@@ -23,7 +22,6 @@ const SOURCES: [(&str, &str); 5] = [
 
 /// HorizontalPodAutoscalers.
 pub static AUTOSCALER: Strategy = Strategy {
-    gated: &[Gated::new("status", &["conditions[].observedGeneration"]).until(37)],
     prepare_create: |_, new| count_generation(new, None),
     prepare_update: |_, new, old| count_generation(new, Some(old)),
     validate_create: |_, new| autoscaler(&Field::new(&new["spec"], "spec"), None),
@@ -48,9 +46,9 @@ pub static AUTOSCALER: Strategy = Strategy {
     ..Strategy::DEFAULT
 };
 
-/// Autoscalers have had a generation only since 1.37.
+/// An autoscaler that was stored before 1.37 has no generation.
 fn count_generation(new: &mut Value, old: Option<&Value>) {
-    if kubernetes::serves(37) && old.is_none_or(|old| old["spec"] != new["spec"]) {
+    if old.is_none_or(|old| old["spec"] != new["spec"]) {
         let before = old.and_then(|old| old["metadata"]["generation"].as_i64()).unwrap_or(0);
         new["metadata"]["generation"] = json!(before.saturating_add(1));
     }
@@ -74,7 +72,6 @@ fn autoscaler(spec: &Field, old: Option<&Value>) -> ErrorList {
     }
     let metrics = spec.get("metrics");
     metrics.items().for_each(|one| metric(&one, &mut errors));
-    let floor = i64::from(!kubernetes::serves(37) && old.is_none_or(|old| old["minReplicas"] != 0));
     // Only these can be measured without pods.
     if min.int() == Some(0) && !metrics.items().any(|one| matches!(one.get("type").text(), "Object" | "External")) {
         let why = "must specify at least one Object or External metric to support scaling to zero replicas";
@@ -86,8 +83,8 @@ fn autoscaler(spec: &Field, old: Option<&Value>) -> ErrorList {
             scaling(&rules, &mut errors);
         }
     }
-    if min.int().is_some_and(|least| least < floor) {
-        errors.push(min.invalid(format!("must be greater than or equal to {floor}")));
+    if min.int().is_some_and(|least| least < 0) {
+        errors.push(min.invalid("must be greater than or equal to 0"));
     }
     match most {
         0 => errors.push(max.required("")),
@@ -279,12 +276,10 @@ mod tests {
         let external = json!([{"type": "External", "external": source}]);
         assert!(faults(&external).is_empty());
         assert_eq!(faults(&json!([])), ["spec.metrics"]);
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert_eq!(faults(&external), ["spec.minReplicas"]);
     }
 
     #[test]
-    fn changes_of_the_spec_count_once_that_is_served() {
+    fn changes_of_the_spec_count() {
         let counted = |most: i64, old: Option<&Value>| {
             let mut new = json!({"metadata": {}, "spec": {"maxReplicas": most}});
             count_generation(&mut new, old);
@@ -292,7 +287,5 @@ mod tests {
         };
         let old = json!({"metadata": {"generation": 4}, "spec": {"maxReplicas": 1}});
         assert_eq!([counted(1, None), counted(1, Some(&old)), counted(2, Some(&old))], [Some(1), None, Some(5)]);
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert_eq!([counted(1, None), counted(2, Some(&old))], [None, None]);
     }
 }

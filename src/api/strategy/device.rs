@@ -28,7 +28,6 @@ use serde_json::Value;
 
 use self::errors::Errors;
 use super::field::Field;
-use super::gated::Gated;
 use super::selector::template_metadata;
 use super::{Strategy, declarative, fixed, warnings};
 
@@ -37,7 +36,6 @@ const ITEMS_MAX: usize = 32;
 
 /// DeviceClasses.
 pub static CLASS: Strategy = Strategy {
-    gated: &[Gated::new("spec", &["extendedResourceName"]).until(36)],
     validate_create: |_, new| Errors::of(|errors| claim::class(&Field::new(&new["spec"], "spec"), None, errors)),
     validate_update: |_, new, old| {
         Errors::of(|errors| claim::class(&Field::new(&new["spec"], "spec"), Some(&old["spec"]), errors))
@@ -49,7 +47,7 @@ pub static CLASS: Strategy = Strategy {
 
 /// ResourceClaims.
 pub static CLAIM: Strategy = Strategy {
-    gated: &[claim::gated("spec.devices"), claim::alpha("spec.devices"), status::GATED, status::ALPHA],
+    gated: &[claim::alpha("spec.devices"), status::ALPHA],
     validate_create: |context, new| {
         let spec = Field::new(&new["spec"], "spec");
         Errors::of(|errors| {
@@ -78,7 +76,7 @@ pub static CLAIM: Strategy = Strategy {
 
 /// ResourceClaimTemplates.
 pub static TEMPLATE: Strategy = Strategy {
-    gated: &[claim::gated("spec.spec.devices"), claim::alpha("spec.spec.devices")],
+    gated: &[claim::alpha("spec.spec.devices")],
     validate_create: |context, new| {
         let spec = Field::new(&new["spec"], "spec");
         Errors::of(|errors| {

@@ -1,6 +1,5 @@
-//! Fields behind feature gates that are off in the served version. A write drops them, unless the stored object uses them already.
+//! Fields behind feature gates that are off. A write drops them, unless the stored object uses them already.
 
-use coracle_apimachinery::kubernetes;
 use serde_json::Value;
 
 use super::field::Field;
@@ -12,12 +11,8 @@ pub struct Gated {
     below: &'static str,
     /// Paths from there, through lists.
     fields: &'static [&'static str],
-    /// The minor version that turns their gate on.
-    until: u32,
-    /// Further paths, each with a version of its own.
-    others: &'static [(&'static str, u32)],
-    /// Paths that the schema lacks from a minor version on.
-    removed: &'static [(&'static str, u32)],
+    /// Paths that stored objects may have, although the schema has lost them.
+    removed: &'static [&'static str],
 }
 
 /// These paths, and those after `containers` in every container of a pod's spec.
@@ -62,10 +57,7 @@ pub const fn pod_spec(below: &'static str) -> Gated {
         "startupProbe.httpGet.protocol",
         "volumeMounts[].bindMountOptions",
     ];
-    Gated { removed: &[("workloadRef", 37)], ..Gated::new(below, FIELDS) }.and_until(&[
-        ("volumes[].projected.sources[].clusterTrustBundle", 37),
-        ("volumes[].projected.sources[].podCertificate", 37),
-    ])
+    Gated { removed: &["workloadRef"], ..Gated::new(below, FIELDS) }
 }
 
 /// Those of a workload's template.
@@ -81,51 +73,29 @@ pub const POD_STATUS: Gated = Gated::new(
         "initContainerStatuses[].volumeMounts[].volumeStatus",
         "ephemeralContainerStatuses[].volumeMounts[].volumeStatus",
     ],
-)
-.and_until(&[
-    ("resources", 36),
-    ("allocatedResources", 36),
-    ("extendedResourceClaimStatus", 36),
-    ("containerStatuses[].allocatedResourcesStatus", 36),
-    ("initContainerStatuses[].allocatedResourcesStatus", 36),
-    ("ephemeralContainerStatuses[].allocatedResourcesStatus", 36),
-]);
+);
 
 /// Those of a Node.
-pub const NODE: Gated = Gated::new("", &["spec.configSource", "spec.podPreemptionPolicy"])
-    .and_until(&[("status.declaredFeatures", 36), ("status.nodeInfo.runningInUserNamespace", 37)]);
+pub const NODE: Gated = Gated::new("", &["spec.configSource", "spec.podPreemptionPolicy"]);
 
 impl Gated {
-    /// Fields that are dropped in every version that is served.
+    /// The fields at these paths of the part `below`.
     #[must_use]
     pub const fn new(below: &'static str, fields: &'static [&'static str]) -> Gated {
-        Gated { below, fields, until: u32::MAX, others: &[], removed: &[] }
-    }
-
-    /// Keeps them from this minor version on.
-    #[must_use]
-    pub const fn until(self, minor: u32) -> Gated {
-        Gated { until: minor, ..self }
-    }
-
-    /// Adds fields that are each kept from a minor version on.
-    #[must_use]
-    pub const fn and_until(self, others: &'static [(&'static str, u32)]) -> Gated {
-        Gated { others, ..self }
+        Gated { below, fields, removed: &[] }
     }
 
     /// Removes from a stored object what no write can contain any more. Its loss would otherwise count as a change, which pods
     /// and Jobs refuse.
     pub fn drop_removed(&self, stored: &mut Value) {
-        for (path, _) in self.removed.iter().filter(|(_, since)| kubernetes::serves(*since)) {
+        for path in self.removed {
             each_mut(stored, self.below, &mut |part| remove(part, path, |_| true));
         }
     }
 
     /// Removes the fields from `new`; `old` is none for a create.
     pub fn drop_unused(&self, new: &mut Value, old: Option<&Value>) {
-        let all = self.fields.iter().map(|path| (*path, self.until)).chain(self.others.iter().copied());
-        for (path, _) in all.filter(|(_, until)| !kubernetes::serves(*until)) {
+        for path in self.fields {
             if self.is_used(new, path) && !old.is_some_and(|old| self.is_used(old, path)) {
                 each_mut(new, self.below, &mut |part| remove(part, path, |_| true));
                 // A life cycle that had nothing but the signal goes with it.
@@ -188,14 +158,12 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_a_status_are_kept_once_their_version_is_served() {
+    fn only_alpha_fields_of_a_status_are_dropped() {
         let kept = |gated: Gated| {
             let mut object = json!({"status": {"resources": {}, "volumeHealth": [{}], "declaredFeatures": ["A"]}});
             gated.drop_unused(&mut object, None);
             ["resources", "volumeHealth", "declaredFeatures"].map(|key| !object["status"][key].is_null())
         };
         assert_eq!([kept(POD_STATUS), kept(NODE)], [[true, false, true], [true; 3]]);
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert_eq!([kept(POD_STATUS), kept(NODE)], [[false, false, true], [true, true, false]]);
     }
 }

@@ -10,7 +10,7 @@ use coracle_apimachinery::turns::ALLOW_OVERLAP;
 use serde_json::{Map, Value, json};
 
 use super::field::Field;
-use super::gated::{self, Gated};
+use super::gated;
 use super::selector::label_selector;
 use super::{Context, Strategy, pod, volume, warnings};
 
@@ -86,7 +86,7 @@ pub static REPLICATION_CONTROLLER: Strategy = Strategy {
 };
 /// StatefulSets.
 pub static STATEFUL_SET: Strategy = Strategy {
-    gated: &[gated::TEMPLATE, Gated::new("spec.updateStrategy.rollingUpdate", &["maxUnavailable"]).until(37)],
+    gated: &[gated::TEMPLATE],
     stricter: stricter_template,
     warnings: warnings::pod::stateful_set,
     prepare_create: |_, new| new["status"] = json!({}),

@@ -56,10 +56,10 @@ static ROWS: [Row; 7] = [
     by_name(Feature::RestartAllContainersOnContainerExits, "RestartAllContainersOnContainerExits", 36),
 ];
 
-/// `status.declaredFeatures` of this binary's kubelet, sorted. Empty while the API would drop the field.
+/// `status.declaredFeatures` of this binary's kubelet, sorted.
 #[must_use]
 pub fn declared() -> Vec<String> {
-    let rows = ROWS.iter().filter(|row| row.is_declared && kubernetes::serves(row.since));
+    let rows = ROWS.iter().filter(|row| row.is_declared);
     rows.map(|row| row.name.to_owned()).collect()
 }
 
@@ -199,11 +199,9 @@ mod tests {
     }
 
     #[test]
-    fn upstreams_names_are_declared_once_the_api_keeps_them() {
+    fn upstreams_names_are_declared() {
         let names = declared();
         assert!(names.is_sorted() && names.len() == 4 && names[0] == "ExtendWebSocketsToKubelet");
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert!(declared().is_empty());
     }
 
     #[test]
@@ -219,7 +217,7 @@ mod tests {
         assert_eq!(missing(kubernetes::GIT_VERSION, declared()), "");
         assert_eq!(missing("fake", Vec::new()), "RestartAllContainersOnContainerExits");
         let both = "ClusterTrustBundleProjection, RestartAllContainersOnContainerExits";
-        assert_eq!(missing(&[kubernetes::EMULATED_RELEASE, kubernetes::BUILD_SUFFIX].concat(), declared()), both);
+        assert_eq!(missing(&["v1.35.4", kubernetes::BUILD_SUFFIX].concat(), declared()), both);
         assert!(Features::of_pod(&pod(json!({"containers": [{"name": "c"}]}))).is_empty());
     }
 

@@ -4,7 +4,6 @@ pub mod devices;
 
 use crate::device_claim::CLASS_RESOURCE_PREFIX;
 use crate::json::{items, text};
-use crate::kubernetes;
 use crate::ordering::Gather;
 use crate::qos::QosClass;
 use crate::quantity::Quantity;
@@ -192,7 +191,7 @@ fn is_device(name: &str) -> bool {
 
 /// Whether a quota of this name limits an extended resource, which ResourceClaims may use beside pods.
 pub fn is_extended_quota(resource: &str) -> bool {
-    resource.strip_prefix("requests.").is_some_and(is_device) && kubernetes::serves(36)
+    resource.strip_prefix("requests.").is_some_and(is_device)
 }
 
 fn is_terminating(pod: &Value) -> bool {

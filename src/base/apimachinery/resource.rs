@@ -416,18 +416,17 @@ impl PodResources {
     /// The resources that quality of service goes by: those of the pod as a whole, else those of each container.
     pub(crate) fn of_qos(&self) -> impl Iterator<Item = &Requirements> {
         let containers = self.containers.iter().chain(&self.init_containers).map(|container| &container.resources);
-        let own =
-            self.pod_level.as_ref().filter(|own| **own != Requirements::default() || !crate::kubernetes::serves(37));
+        let own = self.pod_level.as_ref().filter(|own| **own != Requirements::default());
         own.into_iter().chain(containers.filter(move |_| own.is_none()))
     }
 }
 
-/// Adds to the `resources` of a pod's spec in JSON the amounts that `defaults` gives them.
-pub fn default_pod_level(spec: &mut Map<String, Value>, defaults: fn(PodResources) -> PodResources) {
+/// Adds to the `resources` of a pod's spec in JSON the amounts of [`PodResources::with_all_defaults`].
+pub fn default_pod_level(spec: &mut Map<String, Value>) {
     if !spec.get("resources").is_some_and(Value::is_object) {
         return;
     }
-    let Some(defaulted) = defaults(PodResources::from_json_spec(spec)).pod_level else { return };
+    let Some(defaulted) = PodResources::from_json_spec(spec).with_all_defaults().pod_level else { return };
     let Some(resources) = spec.get_mut("resources").and_then(Value::as_object_mut) else { return };
     for (key, amounts) in [("limits", defaulted.limits), ("requests", defaulted.requests)] {
         for (name, amount) in amounts {

@@ -3,7 +3,8 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::{kubernetes, time};
+use crate::kubernetes::{GIT_VERSION, SERIES};
+use crate::time;
 
 const STRUCTURED: &str = "application/json;v=v1beta1;g=config.k8s.io;as=Statusz";
 
@@ -33,21 +34,20 @@ impl Statusz {
     /// The page as an object.
     #[must_use]
     pub fn object(&self, now: Timestamp) -> Value {
-        let (binary, emulated) = versions();
         json!({"kind": "Statusz", "apiVersion": "config.k8s.io/v1beta1", "metadata": {"name": self.component},
             "startTime": time::from_epoch(self.started.as_second(), None), "uptimeSeconds": self.uptime(now),
-            "goVersion": "", "binaryVersion": binary, "emulationVersion": emulated, "paths": self.paths})
+            "goVersion": "", "binaryVersion": binary_version(), "emulationVersion": SERIES, "paths": self.paths})
     }
 
     /// The page for people.
     #[must_use]
     pub fn text(&self, now: Timestamp) -> String {
-        let (up, (binary, emulated)) = (self.uptime(now), versions());
+        let (up, binary) = (self.uptime(now), binary_version());
         let (hours, minutes, seconds) = (up / 3600, up / 60 % 60, up % 60);
         let (started, paths) = (self.started.strftime("%a %b %e %H:%M:%S UTC %Y"), self.paths.join(" "));
         format!(
             "{}\nStarted: {started}\nUp: {hours} hr {minutes:02} min {seconds:02} sec\nBinary version: {binary}\n\
-             Emulation version: {emulated}\nPaths: {paths}\n",
+             Emulation version: {SERIES}\nPaths: {paths}\n",
             heading(self.component, "statusz")
         )
     }
@@ -66,9 +66,8 @@ pub fn heading(component: &str, page: &str) -> String {
     )
 }
 
-/// That of the binary, and the served one.
-fn versions() -> (&'static str, String) {
-    (kubernetes::GIT_VERSION.trim_start_matches('v'), format!("1.{}", kubernetes::served()))
+fn binary_version() -> &'static str {
+    GIT_VERSION.trim_start_matches('v')
 }
 
 #[cfg(test)]

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_apimachinery::kubernetes;
-
 use super::types::{Map, Type};
 use super::value::{Entries, Key, Value};
 use super::{Budget, Failure, Program, Scope, foreign};
@@ -14,10 +12,6 @@ const ENTRIES_MAX: u64 = 32;
 const DOMAIN: Type = Type::String { max: 63 };
 const IDENTIFIER: Type = Type::String { max: 32 };
 const ATTRIBUTE_MAX: u64 = 64;
-
-/// The field that came with consumable capacity, and the minor version that turned that on.
-const SHARING: &str = "allowMultipleAllocations";
-const SHARING_SINCE: u32 = 36;
 
 const MISSING_KEY_HINT: &str = "consider using CEL optional chaining (.? followed by orValue()) or guarding the check with has() for optional fields";
 
@@ -63,7 +57,7 @@ impl Device {
         }
         let mut fields = Entries::from([
             (key("driver"), Value::string(driver)),
-            (key(SHARING), Value::Bool(allows_multiple_allocations)),
+            (key("allowMultipleAllocations"), Value::Bool(allows_multiple_allocations)),
         ]);
         for (field, domains) in ["attributes", "capacity"].into_iter().zip(domains) {
             let maps = domains.into_iter().map(|(domain, entries)| Ok((key(domain), Value::map(entries)?)));
@@ -83,15 +77,15 @@ impl Selector {
     /// # Errors
     /// What is wrong with it, as upstream prints it.
     pub fn compile(source: &str) -> Result<Selector, String> {
-        Selector::compile_in(Scope::default(), true, source)
+        Selector::compile_in(Scope::default(), source)
     }
 
-    /// Compiles an expression that is about to be stored: it may use only what the served version offers.
+    /// Compiles an expression that is about to be stored: it may use only what [`Scope::for_new_expressions`] offers.
     ///
     /// # Errors
     /// See [`Selector::compile`].
     pub fn compile_new(source: &str) -> Result<Selector, String> {
-        Selector::compile_in(Scope::default().for_new_expressions(), kubernetes::serves(SHARING_SINCE), source)
+        Selector::compile_in(Scope::default().for_new_expressions(), source)
     }
 
     /// Whether its estimated cost exceeds that of one evaluation, for which upstream reports `too complex, exceeds cost limit`.
@@ -100,15 +94,15 @@ impl Selector {
         self.0.cost > Budget::PER_CALL
     }
 
-    fn compile_in(scope: Scope, has_sharing: bool, source: &str) -> Result<Selector, String> {
+    fn compile_in(scope: Scope, source: &str) -> Result<Selector, String> {
         let map = |key, value| Type::Map(Arc::new(Map { key, value, max: ENTRIES_MAX }));
         let by_domain = |value| map(DOMAIN, map(IDENTIFIER, value));
         let fields = [
             ("driver", DOMAIN),
             ("attributes", by_domain(Type::Dyn)),
             ("capacity", by_domain(Type::Opaque("quantity"))),
+            ("allowMultipleAllocations", Type::Bool),
         ];
-        let fields = fields.into_iter().chain(has_sharing.then_some((SHARING, Type::Bool)));
         let scope = Scope { dyn_max: Some(ATTRIBUTE_MAX), ..scope };
         let scope = scope.with("device", Type::object("kubernetes.DRADevice", fields));
         let program = Program::compile(source, &scope).map_err(|error| format!("compilation failed: {error}"))?;
@@ -182,9 +176,6 @@ mod tests {
         assert!(Selector::compile_new(sharing).is_ok());
         let error = Selector::compile_new("device.attributes['a'].b.includes(1)").unwrap_err();
         assert!(error.contains("undeclared reference to 'includes'"), "{error}");
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert!(Selector::compile_new(sharing).unwrap_err().contains("undefined field 'allowMultipleAllocations'"));
-        assert!(Selector::compile(sharing).is_ok());
     }
 
     #[test]

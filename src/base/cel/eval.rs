@@ -4,7 +4,6 @@ use super::ast::{Binary, Expr, Fold, Item, Loop, Node};
 use super::check::{LIST, MAP, ROUND, STRUCT, is_type};
 use super::value::{Entries, Key, List, Map, Origin, Text, Value};
 use super::{Budget, Failure, Host, compare, functions, library};
-use coracle_apimachinery::kubernetes;
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
@@ -278,8 +277,7 @@ impl<'e, 'a> Evaluator<'e, 'a> {
             Value::Optional(None) => self.eval(fallback),
             Value::Optional(Some(inner)) if unwraps => Ok(inner.of.clone()),
             present @ Value::Optional(_) => Ok(present),
-            _ if kubernetes::serves(37) => Err(Failure::NoSuchOverload),
-            other => Ok(other),
+            _ => Err(Failure::NoSuchOverload),
         }
     }
 

@@ -5,7 +5,7 @@ use super::compare::{equal, position, sort, within};
 use super::url::{self, Url};
 use super::value::{List, Text, Value, print_duration, timestamp};
 use super::{Budget, Failure, Host, foreign, patterns};
-use coracle_apimachinery::{duration, kubernetes};
+use coracle_apimachinery::duration;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use kube_cel::cel::objects::Value as Foreign;
@@ -164,16 +164,15 @@ pub fn call<'a>(name: &str, is_method: bool, args: &[Value<'a>], budget: &mut Bu
         ("value", [Optional(Some(inner))]) => inner.of.clone(),
         ("value", [Optional(None)]) => return fail("optional.none() dereference"),
         ("sign", [Value::Foreign(_)]) => return foreign::call(name, true, args, budget),
-        ("lists.range", [Int(count)]) if *count < 0 && kubernetes::serves(37) => {
+        ("lists.range", [Int(count)]) if *count < 0 => {
             return fail(format!("lists.range: size must be non-negative, got {count}"));
         }
         ("lists.range", [Int(count)]) if *count > RANGE_MAX => {
             return fail(format!("lists.range: size {count} exceeds maximum allowed ({RANGE_MAX})"));
         }
         ("lists.range", [Int(count)]) => {
-            let count = (*count).max(0);
             budget.spend(count.unsigned_abs())?;
-            return Value::list((0..count).map(Int).collect());
+            return Value::list((0..*count).map(Int).collect());
         }
         (getter, [Duration(span)]) if getter.starts_with("get") => Int(match getter {
             "getHours" => span.as_hours(),
@@ -421,7 +420,7 @@ fn offset(text: &str) -> Result<jiff::tz::Offset, Failure> {
     let number = |digits: &str| digits.parse::<i16>().map(i32::from).map_err(|_| unknown());
     let (hours, minutes) = text.trim_start_matches(['+', '-']).split_once(':').ok_or_else(unknown)?;
     let (hours, minutes) = (number(hours)?, number(minutes)?);
-    if !(0..60).contains(&minutes) && kubernetes::serves(37) {
+    if !(0..60).contains(&minutes) {
         return Err(Failure::Error(format!("timezone offset minutes out of range [0, 59]: {text}")));
     }
     let seconds = hours * 3600 + minutes * 60;

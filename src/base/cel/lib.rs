@@ -71,7 +71,7 @@ impl Scope {
     }
 
     /// The scope of an expression that is about to be stored. As in upstream, it lacks the functions that the minor version
-    /// before the served one cannot compile. Other scopes have all functions.
+    /// before this one cannot compile. Other scopes have all functions.
     #[must_use]
     pub fn for_new_expressions(self) -> Scope {
         Scope { is_for_new: true, ..self }
@@ -79,7 +79,7 @@ impl Scope {
 
     /// Whether expressions may use what this minor version added.
     fn offers(&self, minor: u32) -> bool {
-        !self.is_for_new || minor < kubernetes::served()
+        !self.is_for_new || minor < kubernetes::MINOR
     }
 
     /// Whether expressions can make objects of this type.

@@ -254,8 +254,8 @@ const FUNCTIONS: &[(&str, Cost)] = &[
     ("decision.error() string", Cost::One),
 ];
 
-/// Signatures that Coracle's release of 1.35 cannot compile, with the minor version that counts as having added them.
-const ADDED: &[(&str, u32)] = &[("int(duration) int", 36), ("sign(quantity) int", 36), ("dyn.includes(dyn) bool", 37)];
+/// Signatures that the previous minor version cannot compile, with the one that added them.
+const ADDED: &[(&str, u32)] = &[("dyn.includes(dyn) bool", 37)];
 
 /// Names before a dot that are no types: what follows is a function without target.
 const NAMESPACES: [&str; 6] = ["strings", "lists", "sets", "jsonpatch", "optional", "format"];

@@ -119,20 +119,14 @@ fn new_expressions_use_only_what_the_previous_version_compiles() {
     let is_new = |source: &str| Program::compile(source, &scope().for_new_expressions()).is_ok();
     let added = ["sign(quantity('1'))", "int(duration('1s'))", "Object{a: 1}.a"];
     assert!(added.into_iter().all(is_new) && !is_new("[1].includes(1)"));
-    let _old = kubernetes::Emulation::on_this_thread();
-    assert!(!added.into_iter().any(is_new) && is_new("quantity('1').sign()"));
     assert!(added.into_iter().chain(["[1].includes(1)"]).all(|source| Program::compile(source, &scope()).is_ok()));
 }
 
 #[test]
-fn wrong_arguments_fail_only_from_the_version_that_checks_them() {
+fn wrong_arguments_fail() {
     let sources = ["lists.range(-1) == []", "dyn(1).orValue(2) == 1", "timestamp(0).getHours('+00:60') == 1"];
     for source in sources {
         assert!(eval_with(source, &Json::Null, Type::Dyn).is_err(), "{source}");
-    }
-    let _old = kubernetes::Emulation::on_this_thread();
-    for source in sources {
-        holds(source, &Json::Null);
     }
 }
 

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::{Api, ApiError, Resource};
-use coracle_apimachinery::kubernetes;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{APIGroupList, APIResourceList};
 use parking_lot::Mutex;
 
@@ -49,8 +48,8 @@ impl Catalog {
 /// Asks the API and remembers for a while.
 pub struct Discovery {
     api: Api,
-    /// With the time and the served version of the request.
-    remembered: Mutex<Option<(Instant, u32, Arc<Catalog>)>>,
+    /// With the time of the request.
+    remembered: Mutex<Option<(Instant, Arc<Catalog>)>>,
 }
 
 impl Discovery {
@@ -66,15 +65,13 @@ impl Discovery {
 
     /// What is served.
     pub async fn catalog(&self) -> Result<Arc<Catalog>, ApiError> {
-        let minor = kubernetes::served();
-        if let Some((at, of, catalog)) = &*self.remembered.lock()
-            && *of == minor
+        if let Some((at, catalog)) = &*self.remembered.lock()
             && at.elapsed() < MAX_AGE
         {
             return Ok(catalog.clone());
         }
         let catalog = Arc::new(self.fetch().await?);
-        *self.remembered.lock() = Some((Instant::now(), minor, catalog.clone()));
+        *self.remembered.lock() = Some((Instant::now(), catalog.clone()));
         Ok(catalog)
     }
 

@@ -5,8 +5,6 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
 
 use super::default::Hook;
-use coracle_apimachinery::kubernetes;
-use coracle_apimachinery::resource::{PodResources, default_pod_level};
 
 type Object = Map<String, Value>;
 
@@ -98,10 +96,7 @@ fn pod(pod: &mut Object) {
             }
         }
     }
-    // Later versions wait for admission; see the strategy of pods.
-    if !kubernetes::serves(37) {
-        default_pod_level(spec, PodResources::with_defaults);
-    }
+    // The pod's own resources wait for admission; see the strategy of pods.
     default(spec, "enableServiceLinks", true);
     if flag(spec, "hostNetwork") {
         for list in ["containers", "initContainers"] {
@@ -388,9 +383,7 @@ fn stateful_set_spec(spec: &mut Object) {
         && let Some(update) = object(strategy, "rollingUpdate")
     {
         default(update, "partition", 0);
-        if kubernetes::serves(37) {
-            default(update, "maxUnavailable", 1);
-        }
+        default(update, "maxUnavailable", 1);
     }
 }
 
@@ -508,15 +501,5 @@ mod tests {
         ] {
             assert_eq!(pull_policy(image), policy, "{image}");
         }
-    }
-
-    #[test]
-    fn pod_level_requests_follow_containers_then_limits() {
-        let _old = kubernetes::Emulation::on_this_thread();
-        let mut value = json!({"spec": {"resources": {"limits": {"cpu": "2", "memory": "1Gi"}},
-            "containers": [{"resources": {"requests": {"cpu": "500m"}}}, {"resources": {"requests": {"cpu": "250m"}}}],
-            "initContainers": [{"resources": {"requests": {"cpu": "1"}}}]}});
-        pod(value.as_object_mut().unwrap());
-        assert_eq!(value["spec"]["resources"]["requests"], json!({"cpu": "1", "memory": "1Gi"}));
     }
 }

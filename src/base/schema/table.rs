@@ -1,7 +1,6 @@
 //! Reads `table.txt`, whose format `tests/generators/schema/generate.py` documents, into the type graph.
 
 use coracle_apimachinery::budget::Lazy;
-use coracle_apimachinery::kubernetes::{self, EMULATED_MINOR, MINOR};
 use std::borrow::Cow;
 use std::collections::HashMap;
 
@@ -11,17 +10,12 @@ use super::node::{Field, Gvk, Kind, ListType, Node, PatchStrategy, Schema, Text,
 /// The text of the table.
 pub static TABLE: &str = include_str!("table.txt");
 
-/// All built-in types as of the served version, read on first use. Do not keep the result, since that version can rise.
-/// A [`TypeId`] means the same type in both versions.
+/// All built-in types, read on first use.
 pub fn builtin() -> &'static Schema {
     // The text is compiled in and a test reads it: it cannot be malformed at run time.
     #[allow(clippy::expect_used)]
-    fn of(minor: u32) -> Schema {
-        read(TABLE, minor).expect("the built-in table is well-formed")
-    }
-    static NEWEST: Lazy<Schema> = Lazy::new(|| of(MINOR));
-    static EMULATED: Lazy<Schema> = Lazy::new(|| of(EMULATED_MINOR));
-    if kubernetes::serves(MINOR) { &NEWEST } else { &EMULATED }
+    static BUILTIN: Lazy<Schema> = Lazy::new(|| read(TABLE).expect("the built-in table is well-formed"));
+    &BUILTIN
 }
 
 /// A malformed table.
@@ -33,8 +27,8 @@ pub struct TableError {
     pub what: &'static str,
 }
 
-fn read(text: &'static str, minor: u32) -> Result<Schema, TableError> {
-    let mut reader = Reader::new(text, minor);
+fn read(text: &'static str) -> Result<Schema, TableError> {
+    let mut reader = Reader::new(text);
     reader.declare()?;
     reader.define()?;
     Ok(reader.finish())
@@ -51,8 +45,6 @@ struct Embed {
 
 struct Reader {
     text: &'static str,
-    /// The minor version whose fields count.
-    minor: u32,
     schema: Schema,
     named: HashMap<(&'static str, &'static str), TypeId>,
     scalars: HashMap<&'static str, TypeId>,
@@ -65,11 +57,10 @@ struct Reader {
 }
 
 impl Reader {
-    fn new(text: &'static str, minor: u32) -> Reader {
+    fn new(text: &'static str) -> Reader {
         let schema = Schema { text: Cow::Borrowed(text), ..Schema::default() };
         let mut reader = Reader {
             text,
-            minor,
             schema,
             named: HashMap::with_capacity(1024),
             scalars: HashMap::new(),
@@ -230,8 +221,6 @@ impl Reader {
         let mut attributes = Attributes::default();
         let (mut tag, mut patch, mut merge_key) = (0, PatchStrategy::default(), Text::default());
         let (mut default, mut default_public) = (None, false);
-        let mut exists = true;
-        let minor = |text: &str| text.parse::<u32>().map_err(|_| TableError { line, what: "version is not a number" });
         let mut rest = text.get(name.len() + target.len() + flags.len() + 3..).unwrap_or_default();
         while !rest.is_empty() {
             let (word, after) = rest.split_once(' ').unwrap_or((rest, ""));
@@ -244,10 +233,6 @@ impl Reader {
                 break;
             } else if let Some(number) = word.strip_prefix('#') {
                 tag = number.parse().map_err(|_| TableError { line, what: "tag is not a number" })?;
-            } else if let Some(first) = word.strip_prefix("since=") {
-                exists = self.minor >= minor(first)?;
-            } else if let Some(end) = word.strip_prefix("until=") {
-                exists = self.minor < minor(end)?;
             } else if let Some(list) = word.strip_prefix("list=") {
                 attributes.list = Some(list);
             } else if let Some(map) = word.strip_prefix("map=") {
@@ -262,10 +247,6 @@ impl Reader {
             rest = after;
         }
         let (node, pointer) = self.resolve(line, package, target, attributes)?;
-        // Only after its type has been added, so that all versions number their types alike.
-        if !exists {
-            return Ok(());
-        }
         let field = Field {
             name: self.text_of(name),
             merge_key,
@@ -497,25 +478,8 @@ mod tests {
 
     #[test]
     fn the_built_in_table_reads() {
-        let schema = read(TABLE, MINOR).unwrap();
+        let schema = read(TABLE).unwrap();
         assert!(schema.names.len() > 700 && schema.gvks.len() > 150);
-    }
-
-    #[test]
-    fn each_version_has_its_own_fields_and_the_same_types() {
-        let [old, new] = [EMULATED_MINOR, MINOR].map(|minor| read(TABLE, minor).unwrap());
-        assert_eq!((&old.names, old.nodes.len()), (&new.names, new.nodes.len()));
-        for schema in [&old, &new] {
-            for (_, name, id) in schema.structs() {
-                let names: Vec<&str> = schema.fields(id).iter().map(|field| schema.field_name(field)).collect();
-                assert!(names.windows(2).all(|pair| pair[0] < pair[1]), "{name} has a field twice");
-            }
-        }
-        let spec = new.by_name("io.k8s.api.core.v1.PodSpec").unwrap();
-        let has = |name: &str| [&old, &new].map(|schema| schema.field(spec, name).is_some());
-        assert_eq!([has("workloadRef"), has("schedulingGroup")], [[true, false], [false, true]]);
-        let deployment = new.by_gvk("apps", "v1", "Deployment").unwrap();
-        assert_eq!([&old, &new].map(|schema| schema.field(deployment, "spec").unwrap().required), [false, true]);
     }
 
     #[test]
@@ -563,7 +527,7 @@ mod tests {
 
     #[test]
     fn a_malformed_table_is_refused_with_its_line() {
-        let error = read("package a/v1 x.a.v1\nT\n f nonsense -\n", MINOR).unwrap_err();
+        let error = read("package a/v1 x.a.v1\nT\n f nonsense -\n").unwrap_err();
         assert_eq!(error.to_string(), "schema table, line 3: unknown type");
     }
 }

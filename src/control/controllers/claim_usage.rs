@@ -6,8 +6,8 @@ use std::sync::Arc;
 use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PODS};
 use coracle_apimachinery::client::{Api, Informer, Key, Object};
+use coracle_apimachinery::conditions;
 use coracle_apimachinery::volume::claim_names;
-use coracle_apimachinery::{conditions, kubernetes};
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
 use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::api::core::v1::Pod;
@@ -15,17 +15,11 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 const UNUSED: &str = "Unused";
-/// The first minor version that has the condition.
-const SINCE: u32 = 37;
 
 /// Starts the loop.
 pub fn start(term: &Term) {
     let queue = Arc::new(Queue::default());
     let (claims, pods) = (term.informers.of(&PERSISTENT_VOLUME_CLAIMS), term.informers.of(&PODS));
-    if !kubernetes::serves(SINCE) {
-        let (queue, claims) = (queue.clone(), claims.clone());
-        term.start_task("pvc-usage-start", move || enqueue_once_served(queue.clone(), claims.clone()));
-    }
     let users = Arc::new(Mutex::new(Users::default()));
     let (counted, changed) = (users.clone(), queue.clone());
     let census = pods.subscribe(move |delta| {
@@ -36,13 +30,6 @@ pub fn start(term: &Term) {
     let reconcile = Arc::new(ClaimUsage { api: term.api("pvc-protection-controller"), claims: claims.clone(), users });
     let needs = vec![claims, pods];
     term.start(Controller { name: "pvc-usage", queue, concurrency: 2, needs, subscriptions, reconcile });
-}
-
-async fn enqueue_once_served(queue: Arc<Queue>, claims: Arc<Informer>) {
-    kubernetes::until_served(SINCE).await;
-    claims.read().iter().for_each(|claim| queue.add(claim.key.clone()));
-    // A task that ends is started again.
-    std::future::pending::<()>().await;
 }
 
 /// How many volumes of pods that have not ended name each claim, whether or not those pods have a node.
@@ -99,7 +86,7 @@ impl Reconcile for ClaimUsage {
 impl ClaimUsage {
     async fn sync(&self, key: &Key) -> Result<Next, ReconcileError> {
         let is_tracked = |claim: &Arc<Object>| claim.phase() == "Bound" && claim.deleting.is_none();
-        let Some(object) = self.claims.get(key).filter(|claim| is_tracked(claim) && kubernetes::serves(SINCE)) else {
+        let Some(object) = self.claims.get(key).filter(is_tracked) else {
             return Ok(Next::Done);
         };
         let is_used = self.users.lock().0.contains_key(key);

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SETS};
 use coracle_apimachinery::client::{Api, Informer, Key, Object};
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_owner, enqueue_self,
@@ -158,15 +157,13 @@ pub fn plan(desired: &Desired, members: &[Member]) -> Vec<Change> {
 /// Takes pods of older revisions away, from the last to the partition, as many as may be missing.
 fn update(desired: &Desired, members: &BTreeMap<i32, &Member>, range: std::ops::Range<i32>, changes: &mut Vec<Change>) {
     let members = members.range(range).rev().map(|(_, member)| *member);
-    let mut missing = members.clone().filter(|member| member.terminating || !member.available);
-    let budget = usize::try_from(desired.max_unavailable).unwrap_or(0).saturating_sub(missing.clone().count());
-    // Before 1.37 the last missing pod holds up all others. A stalled update must not resume because the binary has changed.
-    let first = missing.next().filter(|_| !kubernetes::serves(37)).map_or(0, |member| member.ordinal);
+    let missing = members.clone().filter(|member| member.terminating || !member.available);
+    let budget = usize::try_from(desired.max_unavailable).unwrap_or(0).saturating_sub(missing.count());
     let from = desired.start.saturating_add(desired.partition.unwrap_or(0));
     let outdated =
         members.filter(|member| member.ordinal >= from && member.revision != desired.update && !member.terminating);
     // Those that are missing already cost no budget, else a bad revision could never be left. Only a parallel set has any here.
-    let broken = outdated.clone().filter(|member| !member.available && member.ordinal >= first);
+    let broken = outdated.clone().filter(|member| !member.available);
     let healthy = outdated.filter(|member| member.available).take(budget);
     changes.extend(broken.chain(healthy).map(|member| Change::Delete(member.ordinal)));
 }
@@ -473,8 +470,6 @@ mod tests {
         assert_eq!(deleted(false, 1, "OoOoo"), [2, 0], "what is unavailable already is replaced");
         assert_eq!(deleted(false, 2, "Ooooo"), [0, 4]);
         assert_eq!(deleted(false, 1, "OoooN"), [0]);
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert_eq!([deleted(false, 1, "OoooN"), deleted(false, 1, "OoOoo")], [vec![], vec![2]]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_apimachinery::kubernetes::{BUILD_SUFFIX, EMULATED_RELEASE};
+use coracle_apimachinery::kubernetes::BUILD_SUFFIX;
 use k8s_openapi::api::core::v1::Node as ApiNode;
 use serde_json::{Value, json};
 
@@ -18,9 +18,9 @@ pub fn node(name: &str, extra: Value) -> ApiNode {
     serde_json::from_value(node).unwrap()
 }
 
-/// What a node shows whose agent is of the previous release.
+/// What a node shows whose agent has an earlier version of Kubernetes.
 pub fn outdated() -> Value {
-    json!({"status": {"nodeInfo": {"kubeletVersion": format!("{EMULATED_RELEASE}{BUILD_SUFFIX}")}}})
+    json!({"status": {"nodeInfo": {"kubeletVersion": format!("v1.35.4{BUILD_SUFFIX}")}}})
 }
 
 /// A pod whose uid is its name, changed by `extra`.

@@ -61,9 +61,6 @@ pub struct StatusView {
     /// The latest upgrade, while it is under way or has left something to do.
     #[serde(default)]
     pub upgrade: Option<PlanView>,
-    /// When the API gets this release's version of Kubernetes, while it has that of the previous one.
-    #[serde(default)]
-    pub emulation: Option<String>,
     /// What is wrong: first with the servers, last with applications.
     pub problems: Vec<Finding>,
     /// Findings that are no problem.

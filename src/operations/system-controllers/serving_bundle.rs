@@ -9,7 +9,6 @@ use coracle_apimachinery::client::resource::CLUSTER_TRUST_BUNDLES;
 use coracle_apimachinery::client::watch::{Target, Watcher};
 use coracle_apimachinery::client::{ApiResult, Backoff, Client, PatchKind};
 use coracle_apimachinery::json::text_at;
-use coracle_apimachinery::kubernetes;
 use coracle_controller_runtime::Term;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
@@ -29,7 +28,6 @@ pub fn start(term: &Term, root_ca_pem: watch::Receiver<Arc<str>>) {
 
 /// An informer would keep the bundles of all signers.
 async fn run(client: Client, mut root_ca_pem: watch::Receiver<Arc<str>>) {
-    kubernetes::until_served(37).await;
     let target = Target::all(CLUSTER_TRUST_BUNDLES.collection("")).with_fields(format!("spec.signerName={SIGNER}"));
     let mut watcher = Watcher::new(client.clone(), target);
     let (mut retry, mut failures) = (RETRY, 0_u32);

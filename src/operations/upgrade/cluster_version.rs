@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::release::{CLUSTER_VERSIONS, ClusterVersions};
 use coracle_apimachinery::status::Status;
 use coracle_raft::Node;
-use coracle_store::{KeyObserver, Op, Store, Txn};
+use coracle_store::{Op, Store, Txn};
 use http::StatusCode;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -21,11 +20,6 @@ use serde::{Deserialize, Serialize};
 pub const RECORD: &str = "/coracle/upgrade/cluster-version";
 /// How long the version stays after all servers support a newer one, unless the upgrade names another time.
 pub const ROLLBACK_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// Sets the [served version](kubernetes::served) as the store applies the record. No reader can then see an object that was written
-/// after the rise while this process still has the old schema, which would drop its new fields.
-pub const SERVED_VERSION: KeyObserver =
-    KeyObserver { key: RECORD.as_bytes(), observe: |record| kubernetes::set_served(served_minor(record)) };
 
 /// How often the rest of the window is stored. A change of leader extends it by at most this.
 const COUNT_INTERVAL: Duration = Duration::from_secs(600);
@@ -106,12 +100,6 @@ impl Record {
             }
         }
     }
-}
-
-/// Clusters without a record are older than any that serves the newest API. [`check_own`] refuses an unreadable one.
-fn served_minor(record: Option<&[u8]>) -> u32 {
-    let record = record.and_then(|bytes| serde_json::from_slice::<Record>(bytes).ok());
-    record.map_or(kubernetes::EMULATED_MINOR, |record| kubernetes::minor_in(record.version))
 }
 
 /// The version as this server's store has it. It may lag, which errs on the safe side.
@@ -214,14 +202,6 @@ mod tests {
         let due = Record { version: 2, rises_at: Some(now), seconds_left: Some(1) };
         assert_eq!(due.next(&[NEW, old], HOUR, Duration::ZERO, now), Record::at(2));
         assert_eq!(Record::at(3).next(&[old], HOUR, Duration::ZERO, now).version, 3);
-    }
-
-    #[test]
-    fn the_api_is_emulated_until_the_stored_version_has_risen() {
-        let minor = |record: Record| served_minor(Some(serde_json::to_vec(&record).unwrap().as_slice()));
-        let waiting = Record { seconds_left: Some(1), ..Record::at(kubernetes::CLUSTER_VERSION - 1) };
-        assert_eq!([served_minor(None), minor(waiting)], [kubernetes::EMULATED_MINOR; 2]);
-        assert_eq!(minor(Record::at(CLUSTER_VERSIONS.max)), kubernetes::MINOR);
     }
 
     #[test]

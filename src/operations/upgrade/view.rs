@@ -1,6 +1,5 @@
 //! An upgrade as commands show it.
 
-use coracle_apimachinery::kubernetes::{self, EMULATED_MINOR, MINOR};
 use coracle_common::findings::{Code, Finding, Reference};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -90,16 +89,6 @@ impl UpgradeView {
         let (cluster_version, rises_at) = (stored.version.version, stored.version.rises_at);
         let plan = stored.plan.as_ref().map(|plan| PlanView::of(plan, Timestamp::now()));
         UpgradeView { cluster_version, rises_at, plan, machines: Vec::new() }
-    }
-
-    /// One line about the version of Kubernetes, while the API is that of the previous release.
-    pub fn emulation(&self) -> Option<String> {
-        let when = match self.rises_at {
-            Some(end) => format!("at {end:.0}, or with `coracle upgrade --finalize`"),
-            None => "after all servers are upgraded".to_owned(),
-        };
-        (kubernetes::minor_in(self.cluster_version) != MINOR)
-            .then(|| format!("Kubernetes 1.{EMULATED_MINOR} becomes 1.{MINOR} when the cluster version rises: {when}"))
     }
 }
 

@@ -46,7 +46,6 @@ use coracle_agent::Access;
 use coracle_agent::join::holder::Holder;
 use coracle_agent::join::{JoinOptions, Membership};
 use coracle_agent::servers::Pool;
-use coracle_apimachinery::kubernetes;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::findings::Findings;
 use coracle_common::join::JoinToken;
@@ -290,8 +289,6 @@ async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: Cancellati
 
     let (mut servers, keys) = (membership.servers.clone(), membership.keys.clone());
     servers.dialer.metering.clone_from(&config.metering);
-    // Until a response through the pool reports the version.
-    kubernetes::set_served(kubernetes::EMULATED_MINOR);
     let resolver = Resolver::new(settings.node.resolv_conf.clone());
     let downgrade = saved_token::downgrade(settings.data_dir.clone(), servers.clone(), resolver);
     tasks.spawn(coracle_tasks::boxed(shutdown.clone().run_until_cancelled_owned(downgrade)));

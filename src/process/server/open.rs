@@ -70,7 +70,6 @@ pub async fn open(
         join: keys.is_some() || super::damage::had_state(&settings.data_dir),
         is_witness: settings.is_witness,
         watch_index: Some(coracle_apiserver::reading::node_index::WATCH_INDEX),
-        observer: Some(coracle_upgrade::cluster_version::SERVED_VERSION),
         ..coracle_raft::Options::new(&db)
     });
     let node = node.await.context("start the store")?;

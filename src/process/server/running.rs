@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use coracle_apimachinery::error_chain::explain;
-use coracle_apimachinery::kubernetes;
 use coracle_apiserver::ApiServer;
 use coracle_auth::Identity;
 use coracle_backup::snapshots;
@@ -231,11 +230,6 @@ impl Running {
         let (client, node) = (own.clone(), cluster.node.clone());
         let endpoints =
             coracle_controller_runtime::run(context.clone(), move |term| api_endpoints::start(term, &client, &node));
-        // Before the bootstrap, so that a rise during it is not missed.
-        if !kubernetes::serves(kubernetes::MINOR) {
-            let task = Task::Upgrade.until(&context.shutdown).about("roles").may_return();
-            coracle_tasks::spawn(task.run(own.clone(), startup::complete_roles));
-        }
         startup::bootstrap(&own, &api, &settings, &cluster, &readiness).await;
         let path = &settings.kubeconfig;
         settings.make_kubeconfig_folder().with_context(|| format!("--write-kubeconfig {:?}", path.display()))?;

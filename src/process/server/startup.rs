@@ -11,7 +11,6 @@ use anyhow::Context;
 use coracle_apimachinery::client::{Backoff, Client};
 use coracle_apimachinery::clock;
 use coracle_apimachinery::error_chain::explain;
-use coracle_apimachinery::kubernetes;
 use coracle_apiserver::ApiServer;
 use coracle_apiserver::health::Health;
 use coracle_auth::rbac;
@@ -121,16 +120,6 @@ pub async fn bootstrap(
     readiness: &Readiness,
 ) {
     retry(readiness, || bootstrap_once(client, api, settings, cluster)).await;
-}
-
-/// Adds the roles of the newest version of Kubernetes once the API serves it. Readiness does not depend on them.
-pub async fn complete_roles(client: Client) {
-    kubernetes::until_served(kubernetes::MINOR).await;
-    let mut delay = Backoff::new(RETRY.0, RETRY.1);
-    while let Err(error) = rbac::bootstrap::reconcile(&client).await {
-        tracing::warn!(error = explain(&error), "failed to write the bootstrap policy; retrying");
-        tokio::time::sleep(delay.delay()).await;
-    }
 }
 
 /// Keeps a witness out of the endpoints of the `kubernetes` Service.

@@ -8,7 +8,6 @@ use anyhow::Context;
 use coracle_agent::Access;
 use coracle_agent::join::holder::Holder;
 use coracle_apimachinery::client::Client;
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::status::Status;
 use coracle_auth::pki::{CLUSTER_KEY, ClusterKey};
 use coracle_common::join::holder::Provenance;
@@ -32,8 +31,6 @@ pub(crate) fn is_allowed(settings: &Settings) -> bool {
 
 /// Runs the node until `stop` completes or the other servers have decided. Returns whether the server must start again.
 pub(crate) async fn run(settings: &Settings, stop: BoxFuture<'_, ()>) -> anyhow::Result<bool> {
-    // The cluster version is unknown, so the node must write nothing that the previous release would misread.
-    kubernetes::set_served(kubernetes::EMULATED_MINOR);
     let keys = Keyring::cached(&settings.data_dir)?.context("the copy of the cluster's keys is missing")?;
     let key = ClusterKey::load(&settings.data_dir.join(CLUSTER_KEY))?.context("the cluster key is missing")?;
     let config = own_node::config(settings, node_cache::seal(Arc::new(keys).into(), Arc::new(key)));

@@ -23,11 +23,11 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_apimachinery::device_claim;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::resource::{self, PodResources, ResourceList, is_extended};
 use coracle_apimachinery::selector::{Labels, node::admits_node};
 use coracle_apimachinery::taint::find_untolerated;
-use coracle_apimachinery::{device_claim, kubernetes};
 use coracle_common::pod::{containers, limits};
 use coracle_network::overlay::plan::PORT as OVERLAY_PORT;
 use coracle_runtime::{PortMapping, Protocol, apparmor};
@@ -66,10 +66,7 @@ pub fn unsupported(pod: &Pod, sysctls: &[SysctlPattern]) -> Option<Refusal> {
     if let Some(message) = limits::exceeded(pod) {
         return Some(Refusal::new(limits::REASON, message));
     }
-    // The previous release would end a pod with a newer sysctl. A node that has just started may not know the served version.
-    let has_started = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
-    let minor = if has_started || containers::is_static(pod) { kubernetes::MINOR } else { kubernetes::served() };
-    if let Some(message) = sysctl::forbidden(spec, sysctls, minor) {
+    if let Some(message) = sysctl::forbidden(spec, sysctls) {
         return Some(Refusal::new("SysctlForbidden", message));
     }
     if spec.os.as_ref().is_some_and(|os| os.name != "linux") {

@@ -7,22 +7,22 @@ use coracle_runtime::link_sysctls::dotted;
 use coracle_runtime::sysctl_namespace;
 use k8s_openapi::api::core::v1::PodSpec;
 
-/// Settings by which a pod cannot affect other pods or the node, each with the first minor version that allows it.
-const SAFE: [(&str, u32); 14] = [
-    ("kernel.shm_rmid_forced", 0),
-    ("net.ipv4.ip_local_port_range", 0),
-    ("net.ipv4.ip_local_reserved_ports", 0),
-    ("net.ipv4.ip_unprivileged_port_start", 0),
-    ("net.ipv4.ping_group_range", 0),
-    ("net.ipv4.tcp_fin_timeout", 0),
-    ("net.ipv4.tcp_keepalive_intvl", 0),
-    ("net.ipv4.tcp_keepalive_probes", 0),
-    ("net.ipv4.tcp_keepalive_time", 0),
-    ("net.ipv4.tcp_notsent_lowat", 37),
-    ("net.ipv4.tcp_rmem", 0),
-    ("net.ipv4.tcp_slow_start_after_idle", 37),
-    ("net.ipv4.tcp_syncookies", 0),
-    ("net.ipv4.tcp_wmem", 0),
+/// Settings by which a pod cannot affect other pods or the node.
+const SAFE: [&str; 14] = [
+    "kernel.shm_rmid_forced",
+    "net.ipv4.ip_local_port_range",
+    "net.ipv4.ip_local_reserved_ports",
+    "net.ipv4.ip_unprivileged_port_start",
+    "net.ipv4.ping_group_range",
+    "net.ipv4.tcp_fin_timeout",
+    "net.ipv4.tcp_keepalive_intvl",
+    "net.ipv4.tcp_keepalive_probes",
+    "net.ipv4.tcp_keepalive_time",
+    "net.ipv4.tcp_notsent_lowat",
+    "net.ipv4.tcp_rmem",
+    "net.ipv4.tcp_slow_start_after_idle",
+    "net.ipv4.tcp_syncookies",
+    "net.ipv4.tcp_wmem",
 ];
 
 /// Why a pattern cannot be allowed.
@@ -67,12 +67,12 @@ impl SysctlPattern {
     }
 }
 
-/// The message about the first sysctl that the pod must not set in this minor version.
-pub fn forbidden(spec: &PodSpec, allowed: &[SysctlPattern], minor: u32) -> Option<String> {
+/// The message about the first sysctl that the pod must not set.
+pub fn forbidden(spec: &PodSpec, allowed: &[SysctlPattern]) -> Option<String> {
     let sysctls = spec.security_context.as_ref()?.sysctls.as_ref()?;
     sysctls.iter().find_map(|sysctl| {
         let name = dotted(&sysctl.name);
-        let is_safe = SAFE.iter().any(|(safe, since)| *safe == name && *since <= minor);
+        let is_safe = SAFE.iter().any(|safe| *safe == name);
         let is_allowed = is_safe || allowed.iter().any(|pattern| pattern.matches(&name));
         let why = match sysctl_namespace(&name).filter(|_| is_allowed) {
             None => "not allowlisted",
@@ -108,7 +108,7 @@ mod tests {
         let verdict = |name: &str, host: bool| {
             let sysctls = json!({"sysctls": [{"name": name, "value": "1"}]});
             let spec = json!({"containers": [], "hostNetwork": host, "hostIPC": host, "securityContext": sysctls});
-            forbidden(&serde_json::from_value(spec).unwrap(), &allowed, 37)
+            forbidden(&serde_json::from_value(spec).unwrap(), &allowed)
         };
         for name in [
             "net.ipv4.tcp_notsent_lowat",

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coracle_apimachinery::{device_claim, kubernetes};
+use coracle_apimachinery::device_claim;
 use coracle_common::pod::containers;
 use k8s_openapi::api::core::v1::{Pod, PodStatus, ResourceHealth, ResourceStatus};
 use tokio::sync::watch;
@@ -85,7 +85,7 @@ impl Devices {
 pub fn show(health: &PodHealth, old: &PodStatus, status: &mut PodStatus) {
     let old = old.container_statuses.as_deref().unwrap_or_default();
     let was_shown = old.iter().any(|one| one.allocated_resources_status.is_some());
-    if (health.is_empty() && !was_shown) || !kubernetes::serves(36) {
+    if health.is_empty() && !was_shown {
         return;
     }
     for container in status.container_statuses.iter_mut().flatten() {
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_health_outlasts_the_devices_and_is_hidden_from_an_api_that_would_drop_it() {
+    fn the_last_health_outlasts_the_devices() {
         let resources =
             |health: &str| json!([{"name": "a.org/b", "resources": [{"resourceID": "d", "health": health}]}]);
         let status = |resources: Value| -> PodStatus {
@@ -115,7 +115,5 @@ mod tests {
         };
         assert_eq!(shown(json!({"c": resources("Unhealthy")}), resources("Healthy")), status(resources("Unhealthy")));
         assert_eq!(shown(json!({}), resources("Unhealthy")), status(resources("Unhealthy")));
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert_eq!(shown(json!({"c": resources("Healthy")}), Value::Null), status(Value::Null));
     }
 }

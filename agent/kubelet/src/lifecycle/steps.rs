@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::device_claim;
 use coracle_apimachinery::error_chain::explain;
-use coracle_apimachinery::{device_claim, kubernetes};
 use coracle_common::pod::containers::ContainerKind;
 use coracle_common::pod::limits::{self, Budget, Exceeded};
 use coracle_host::events::EventType;
-use coracle_runtime::{ContainerConfig, RuntimeError, qos};
+use coracle_runtime::{ContainerConfig, RuntimeError};
 use coracle_volumes::{PodVolumes, dra};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio::sync::mpsc;
@@ -221,8 +221,7 @@ impl Run {
             log_dir,
             hostname: names.hostname.clone(),
             dns: dns.clone(),
-            // The previous release would take another period for a resize.
-            cpu_period: if kubernetes::serves(36) { self.context.config.cpu_period } else { qos::CPU_PERIOD },
+            cpu_period: self.context.config.cpu_period,
         };
         let mut wanted = config::sandbox(pod, input);
         cgroups::complete_pod(&self.context, pod, &mut wanted.linux.resources);

@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::watch::{Event, Target, Watcher};
 use coracle_apimachinery::client::{Backoff, Client};
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::pod::containers;
 use coracle_host::tree;
@@ -119,15 +118,9 @@ impl Manager {
         self.wake(None);
         let timeout = tokio::time::sleep(API_TIMEOUT);
         tokio::pin!(timeout);
-        let (mut waiting, mut is_emulated) = (true, false);
+        let mut waiting = true;
         loop {
-            is_emulated |= !kubernetes::serves(kubernetes::MINOR);
             tokio::select! {
-                // Statuses get the fields that the API keeps from now on.
-                () = kubernetes::until_served(kubernetes::MINOR), if is_emulated => {
-                    is_emulated = false;
-                    self.wake(None);
-                }
                 Some(event) = changes.recv() => self.handle(event).await,
                 (node, pods) = self.queue.next(), if self.may_admit() => {
                     pods.into_iter().for_each(|pod| self.admit(Wanted::new(pod), node.as_ref()));
@@ -602,20 +595,6 @@ mod tests {
         node.until("gone", |node| node.api.pod("web-node").is_none() && node.runtime.is_empty()).await;
         write("two");
         node.until("back", |node| shows(node, "two")).await;
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_static_pod_keeps_its_class_when_the_rule_changes() {
-        let (old, node) = (kubernetes::Emulation::on_this_thread(), TestNode::new());
-        let spec = "{resources: {}, containers: [{name: c, image: i, resources: {requests: {memory: 1Mi}}}]}";
-        let file = node.context.config.agent_dir().join("pod-manifests/web.yaml");
-        std::fs::write(&file, format!("metadata: {{name: web}}\nspec: {spec}")).unwrap();
-        node.until("shown", |node| node.status("web-node").phase.as_deref() == Some("Running")).await;
-        drop(old);
-        let node = node.restart();
-        node.until("adopted", |node| node.status("web-node").resources.is_some()).await;
-        let computed = node.statuses.read().values().next().unwrap().status.clone();
-        assert_eq!(computed.qos_class.as_deref(), Some("BestEffort"));
     }
 
     #[tokio::test(start_paused = true)]

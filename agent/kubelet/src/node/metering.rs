@@ -1,12 +1,11 @@
 //! The state of an agent with `--metered`.
 //!
 //! A leader of an earlier version would count a slower lease as overdue, and any server may become the leader. So the lease slows
-//! down only while every tunnel has shown a server that knows metered nodes. The cluster version vouches for those out of reach.
+//! down only while every tunnel has shown a server that knows metered nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_apimachinery::kubernetes;
 use coracle_common::findings::Finding;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -43,11 +42,11 @@ impl Metering {
     /// Whether the lease may be renewed less often. `None` before the first tunnel.
     pub(super) fn is_supported(&self) -> Option<bool> {
         let servers = self.servers.lock();
-        (!servers.is_empty()).then(|| kubernetes::serves(37) && servers.values().all(|is_supported| *is_supported))
+        (!servers.is_empty()).then(|| servers.values().all(|is_supported| *is_supported))
     }
 
     pub(super) fn finding(&self) -> Option<Finding> {
-        let what = "--metered saves only part of the traffic, because a server or the cluster version is too old";
+        let what = "--metered saves only part of the traffic, because a server is too old";
         (self.is_supported() == Some(false)).then(|| Finding::new(what, "upgrade all servers, and finish the upgrade"))
     }
 }
@@ -81,7 +80,5 @@ mod tests {
         assert!(metering.finding().is_some());
         metering.retain_servers(&["new".to_owned()]);
         assert_eq!(metering.is_supported(), Some(true));
-        let _emulation = kubernetes::Emulation::on_this_thread();
-        assert_eq!(metering.is_supported(), Some(false));
     }
 }

@@ -287,7 +287,6 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
     if input.config.reserves.swap_behavior == reserves::SwapBehavior::LimitedSwap && input.machine.swap > 0 {
         info.swap = Some(NodeSwapStatus { capacity: Some(input.machine.swap) });
     }
-    info.running_in_user_namespace.take_if(|_| !kubernetes::serves(37));
     NodeStatus {
         addresses: Some(addresses),
         allocatable: Some(allocatable(input)),
@@ -511,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn features_and_the_user_namespace_are_reported_once_the_api_keeps_them() {
+    fn features_and_the_user_namespace_are_reported() {
         let config = AgentConfig::new("/data".into(), "n1".into());
         let mut machine = Machine::default();
         machine.info.running_in_user_namespace = Some(is_user_namespace("0 100000 65536"));
@@ -532,9 +531,6 @@ mod tests {
         assert!(!says(&NodeStatus { declared_features: None, ..new.clone() }, &new));
         assert_eq!(new.node_info.unwrap().running_in_user_namespace, Some(true));
         assert!(!is_user_namespace("0          0 4294967295") && !is_user_namespace(""));
-        let _old = kubernetes::Emulation::on_this_thread();
-        let old = status(&input);
-        assert_eq!((old.declared_features, old.node_info.unwrap().running_in_user_namespace), (None, None));
     }
 
     #[test]

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use coracle_apimachinery::client::{ApiError, Backoff, Client, Exchange, PREFER_GZIP, PatchKind};
 use coracle_apimachinery::conditions::is_true;
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::metered;
 use coracle_apimachinery::metrics::DNS_METRICS_ANNOTATION;
 use coracle_apimachinery::migration::PENDING;
@@ -121,7 +120,6 @@ impl NodeSync {
             let (mut kubelet_port, mut dns_port) = (ports.kubelet.subscribe(), ports.dns.subscribe());
             let mut not_ready = Backoff::new(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL);
             loop {
-                let is_emulated = !kubernetes::serves(kubernetes::MINOR);
                 let wait = match self.turn().await {
                     Ok(()) if is_true(&self.status.conditions, "Ready") => {
                         retry.reset();
@@ -143,7 +141,6 @@ impl NodeSync {
                 };
                 tokio::select! {
                     () = tokio::time::sleep(wait) => continue,
-                    () = kubernetes::until_served(kubernetes::MINOR), if is_emulated => {}
                     _ = pressure.changed() => {}
                     _ = volumes.changed() => {}
                     _ = devices.changed() => {}

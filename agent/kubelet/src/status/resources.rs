@@ -1,6 +1,5 @@
 //! `resources` and `allocatedResources` in the status of a pod and of its containers.
 
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::quantity::{Notation, Quantity};
 use coracle_apimachinery::resource::{ApiResourceList, ResourceList};
@@ -24,11 +23,6 @@ pub(super) fn of_container(allocated: &ResourceRequirements, found: &ContainerSt
 
 /// Sets those of the pod as a whole, for a status that has its phase.
 pub(super) fn of_pod(input: &Input<'_>, status: &mut PodStatus) {
-    // A node that has just started may not know the served version yet.
-    let is_kept = input.pod.status.as_ref().is_some_and(|status| status.resources.is_some());
-    if !kubernetes::serves(36) && !is_kept {
-        return;
-    }
     let all = qos::resources(input.pod);
     let requests = all.requests();
     let shown = match input.observed.pod_cgroup().filter(|_| status.phase.as_deref() == Some("Running")) {

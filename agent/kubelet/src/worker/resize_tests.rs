@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use coracle_apimachinery::conditions::find;
-use coracle_apimachinery::kubernetes::Emulation;
 use coracle_runtime::ContainerFilter;
 use coracle_runtime::fake::CrashPoint;
 use coracle_runtime::memory_qos::MemoryQos;
@@ -85,14 +84,6 @@ async fn a_running_init_container_is_resized_in_place() {
     resize(&node, "/spec/initContainers/0/resources", sized("200m", "64Mi"));
     node.until("resized", |node| shown(node)["initContainerStatuses"][0]["resources"] == sized("200m", "64Mi")).await;
     assert_eq!(["update init", "update s1", "start init"].map(|call| count(&node, call)), [1, 1, 1]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_resources_of_a_pod_are_not_written_while_the_api_would_drop_them() {
-    let _old = Emulation::on_this_thread();
-    let container = json!({"name": "c", "image": "app", "resources": sized("100m", "32Mi")});
-    let status = started(json!({"containers": [container]})).await.status("p");
-    assert_eq!((status.phase.as_deref(), status.resources, status.allocated_resources), (Some("Running"), None, None));
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use coracle_apimachinery::conditions::find;
-use coracle_apimachinery::kubernetes::Emulation;
 use coracle_runtime::fake::CrashPoint;
 use k8s_openapi::api::core::v1::ContainerStatus;
 use serde_json::{Value, json};
@@ -103,12 +102,4 @@ async fn a_container_that_always_fails_restarts_its_pod_at_a_bounded_rate_and_le
     assert_eq!(node.status("p").phase.as_deref(), Some("Pending"));
     let logs = node.context.log_dir(&node.api.pod("p").unwrap()).join("init");
     assert_eq!(std::fs::read_dir(logs).unwrap().count(), 2);
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_rule_works_on_a_node_that_does_not_know_the_served_version_yet() {
-    let _old = Emulation::on_this_thread();
-    let node = running("a").await;
-    node.runtime.exit("a", 42);
-    node.until("running again", |node| is_up(node, 1)).await;
 }

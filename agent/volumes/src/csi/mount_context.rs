@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::volume::claim_name;
 use coracle_common::pod::containers;
 use coracle_runtime::{SelinuxOptions, selinux};
@@ -13,8 +12,7 @@ use crate::{VolumeError, VolumeHost};
 
 /// The context with which a pod's volume is to be mounted.
 pub(super) fn choose(host: &VolumeHost, pod: &Pod, volume: &CsiVolume) -> Result<Option<String>, VolumeError> {
-    // The previous release would fail to relabel such a mount.
-    if !host.selinux || !kubernetes::serves(37) {
+    if !host.selinux {
         return Ok(None);
     }
     let Some(level) = level(pod, volume) else { return Ok(None) };

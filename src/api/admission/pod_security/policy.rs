@@ -26,7 +26,7 @@ pub struct LevelVersion {
 impl LevelVersion {
     /// The minor version whose checks run: at most the served one, which `latest` means.
     pub fn effective_minor(self) -> u32 {
-        self.minor.unwrap_or(u32::MAX).min(kubernetes::served())
+        self.minor.unwrap_or(u32::MAX).min(kubernetes::MINOR)
     }
 }
 
@@ -121,12 +121,9 @@ mod tests {
 
     #[test]
     fn no_version_is_later_than_the_served_one() {
-        let effective = || {
-            [None, Some(99), Some(30)].map(|minor| LevelVersion { minor, ..LevelVersion::default() }.effective_minor())
-        };
-        assert_eq!(effective(), [kubernetes::MINOR, kubernetes::MINOR, 30]);
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert_eq!(effective(), [kubernetes::EMULATED_MINOR, kubernetes::EMULATED_MINOR, 30]);
+        let effective =
+            [None, Some(99), Some(30)].map(|minor| LevelVersion { minor, ..LevelVersion::default() }.effective_minor());
+        assert_eq!(effective, [kubernetes::MINOR, kubernetes::MINOR, 30]);
     }
 
     #[test]

@@ -2,7 +2,6 @@
 
 use super::cost::Costs;
 use coracle_apimachinery::field::{ErrorList, ErrorType, FieldError, quote};
-use coracle_apimachinery::kubernetes;
 use coracle_cel::types::{self, Merge, REQUEST_MAX, Type};
 use coracle_cel::value::Value;
 use coracle_cel::{Budget, Failure, Program, Scope};
@@ -233,11 +232,8 @@ fn object(
     (Some(Type::Object(Arc::new(types::Object { name, fields }))), least)
 }
 
-/// The type of `name` or `generateName`, given the `metadata` that the schema declares. Before 1.37 nothing bounded its size.
+/// The type of `name` or `generateName`, given the `metadata` that the schema declares.
 fn name_type(metadata: Option<&types::Field>, name: &str) -> Type {
-    if !kubernetes::serves(37) {
-        return Type::STRING;
-    }
     let declared = metadata.and_then(|metadata| match &metadata.ty {
         Type::Object(object) => object.field(name),
         _ => None,

@@ -53,7 +53,7 @@ fn widget(spec: Value) -> Value {
 }
 
 #[test]
-fn rules_on_the_name_are_estimated_by_its_longest_size_from_1_37_on() {
+fn rules_on_the_name_are_estimated_by_its_longest_size() {
     let errors = |rule: &str| {
         let schema = json!({"type": "object", "x-kubernetes-validations": [{"rule": rule}]});
         super::rules::Rules::check(&coracle_schema::structural::Structural::read(&schema), "schema")
@@ -61,8 +61,6 @@ fn rules_on_the_name_are_estimated_by_its_longest_size_from_1_37_on() {
     let rule = "self.metadata.name.contains(self.metadata.generateName)";
     assert!(errors(rule).is_empty());
     assert!(errors("[1].includes(1)")[0].to_string().contains("undeclared reference to 'includes'"));
-    let _old = coracle_apimachinery::kubernetes::Emulation::on_this_thread();
-    assert!(!errors(rule).is_empty());
 }
 
 /// Creates a definition and does what the controller does.
@@ -87,22 +85,18 @@ async fn a_new_definition_has_a_list_of_conditions_for_kubectl_to_wait_on() {
 }
 
 #[tokio::test]
-async fn observed_generations_are_kept_from_1_36_on() {
+async fn observed_generations_are_kept() {
     let conditions = json!([{"type": "Checked", "status": "True", "observedGeneration": 1}]);
     let patch = json!({"status": {"observedGeneration": 1, "conditions": conditions}});
-    for expected in [json!(1), Value::Null] {
-        let _old = expected.is_null().then(coracle_apimachinery::kubernetes::Emulation::on_this_thread);
-        let h = Harness::new();
-        define(&h, definition()).await;
-        let (_, patched) =
-            h.send("PATCH", &format!("{DEFINITIONS}/widgets.example.com/status"), &MERGE, patch.clone()).await;
-        let status = &patched["status"];
-        assert_eq!(
-            [&status["observedGeneration"], &status["conditions"][0]["observedGeneration"]],
-            [&expected; 2],
-            "{patched}"
-        );
-    }
+    let h = Harness::new();
+    define(&h, definition()).await;
+    let (_, patched) = h.send("PATCH", &format!("{DEFINITIONS}/widgets.example.com/status"), &MERGE, patch).await;
+    let status = &patched["status"];
+    assert_eq!(
+        [&status["observedGeneration"], &status["conditions"][0]["observedGeneration"]],
+        [&json!(1); 2],
+        "{patched}"
+    );
 }
 
 #[tokio::test]

@@ -4,7 +4,6 @@ use crate::testing::Harness;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::kubernetes::Emulation;
 use coracle_webhook::testing::HttpsPods;
 use http::Response;
 use serde_json::{Value, json};
@@ -108,7 +107,7 @@ async fn managed_fields_that_a_webhook_breaks_are_restored() {
 }
 
 #[tokio::test]
-async fn reviews_pass_no_policies_and_from_1_37_on_no_webhooks() {
+async fn reviews_pass_no_policies_and_no_webhooks() {
     let h = with_policy("selfsubjectreviews", "false").await;
     let mut configuration = named("hooks");
     configuration["webhooks"] = json!([{ "name": "absent.example.com", "rules": rules("selfsubjectreviews"),
@@ -122,6 +121,4 @@ async fn reviews_pass_no_policies_and_from_1_37_on_no_webhooks() {
     let review = async || h.post("/apis/authentication.k8s.io/v1/selfsubjectreviews", json!({})).await.1.to_string();
     let answer = review().await;
     assert!(!answer.contains("denied request") && !answer.contains("failed calling webhook"), "{answer}");
-    let _old = Emulation::on_this_thread();
-    assert!(review().await.contains("failed calling webhook"));
 }

@@ -59,14 +59,6 @@ async fn discovery_of_every_group() {
     golden("discovery.txt", &discovery().await);
 }
 
-/// The file is `discovery.txt` of the previous release, so it is not regenerated.
-#[tokio::test]
-async fn emulated_discovery_is_that_of_the_previous_release() {
-    let _old = coracle_apimachinery::kubernetes::Emulation::on_this_thread();
-    let changes = coracle_strategy::diff::unified(include_str!("golden/emulated-discovery.txt"), &discovery().await);
-    assert!(changes.is_empty(), "{changes}");
-}
-
 #[tokio::test]
 async fn paths_of_the_openapi_documents() {
     let harness = Harness::new();

@@ -4,7 +4,6 @@ mod access;
 pub(crate) mod admission;
 mod certificates;
 mod defaults;
-mod emulation;
 mod gates;
 mod golden;
 mod images;
@@ -15,6 +14,7 @@ mod pod_change;
 mod refusals;
 mod status;
 mod tokens;
+mod versions;
 
 use serde_json::{Value, json};
 

@@ -3,7 +3,6 @@
 use super::admission::{API, MAPS, add_webhooks, create, named};
 use crate::testing::Harness;
 use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
-use coracle_apimachinery::kubernetes::Emulation;
 use coracle_apimachinery::metrics::Text;
 use serde_json::{Value, json};
 
@@ -45,13 +44,10 @@ async fn validating_strictly() -> Harness {
 }
 
 #[tokio::test]
-async fn both_versions_show_the_same_policies_once_v1_is_served() {
-    let (h, old) = (Harness::new(), Emulation::on_this_thread());
+async fn both_versions_show_the_same_policies() {
+    let h = Harness::new();
     let (beta, stable) = (format!("{API}beta1/mutatingadmissionpolicies"), format!("{API}/mutatingadmissionpolicies"));
     create(&h, &beta, policy("a", &["Object{}"], json!({}))).await;
-    assert_eq!(h.post(&stable, policy("b", &["Object{}"], json!({}))).await.0, 404);
-    assert_eq!(h.post(&beta, policy("b", &["Object{a: Object.a{b: 1}.b}"], json!({}))).await.0, 422);
-    drop(old);
     assert_eq!(h.get(&format!("{stable}/a")).await.1["apiVersion"], "admissionregistration.k8s.io/v1");
     let created = create(&h, &stable, policy("b", &["Object{}"], json!({}))).await;
     assert_eq!(created["spec"]["failurePolicy"], "Fail");

@@ -64,13 +64,11 @@ async fn an_init_container_is_resized_only_on_a_node_that_declares_it() {
 }
 
 #[tokio::test]
-async fn a_resize_beyond_the_node_is_refused_once_the_version_has_risen() {
+async fn a_resize_beyond_the_node_is_refused() {
     let h = cluster().await;
     assert_eq!(create(&h, "p", json!({"nodeName": "new", "containers": requesting("c", "1")})).await.0, 201);
     let too_large = json!({"containers": requesting("c", "3")});
-    let (code, refusal) = resize(&h, "p", too_large.clone()).await;
+    let (code, refusal) = resize(&h, "p", too_large).await;
     assert_eq!((code, &refusal["details"]["causes"][0]["reason"]), (403, &json!("NodeCapacity")), "{refusal}");
     assert!(refusal.to_string().contains("allocatable resources: cpu, requested: 3000, allocatable: 2000"));
-    let _old = kubernetes::Emulation::on_this_thread();
-    assert_eq!(resize(&h, "p", too_large).await.0, 200);
 }

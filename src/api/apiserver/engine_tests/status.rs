@@ -1,7 +1,7 @@
 //! What a write of the status changes in the metadata, and whom its stricter rules refuse.
 
 use crate::testing::Harness;
-use coracle_apimachinery::kubernetes::{BUILD_SUFFIX, EMULATED_RELEASE, RELEASE};
+use coracle_apimachinery::kubernetes::{BUILD_SUFFIX, RELEASE};
 use coracle_auth::Identity;
 use serde_json::{Value, json};
 
@@ -25,9 +25,9 @@ async fn stricter_rules_refuse_only_in_a_new_cluster_and_never_an_outdated_agent
     let url = "/api/v1/namespaces/default/pods/p/status";
     let (user, node) = (Identity::apiserver(), Identity::node("n"));
     for (is_new, caller, release, code) in [
-        (true, &user, EMULATED_RELEASE, 422),
+        (true, &user, "v1.35.4", 422),
         (true, &node, RELEASE, 422),
-        (true, &node, EMULATED_RELEASE, 200),
+        (true, &node, "v1.35.4", 200),
         (false, &node, RELEASE, 200),
         (false, &user, RELEASE, 200),
     ] {

@@ -1,13 +1,12 @@
 //! What is served right now: the built-in rows, rows that appear at run time, and beside them the groups and versions that aggregated
 //! servers answer for.
 
-use super::resources::{Resource, Virtual, priorities, rows_in};
+use super::resources::{RESOURCES, Resource, Virtual, priorities};
 use crate::aggregation::api_service::{ApiService, Remote};
 use crate::aggregation::{self, GROUP as REGISTRATION};
 use crate::definitions;
 use crate::definitions::bundled::{Bundled, TRAEFIK_2_GROUP};
 use coracle_apimachinery::helm::CHARTS;
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::ordering::Order;
 use coracle_storage::live::Live;
 use coracle_storage::objects::ObjectError;
@@ -191,19 +190,14 @@ struct Stored {
 
 struct Current {
     snapshot: Arc<Snapshot>,
-    /// The generations of the definitions and APIServices that are in it, and the served version.
-    of: (u64, u64, u32),
+    /// The generations of the definitions and APIServices that are in it.
+    of: (u64, u64),
 }
 
 impl Default for Registry {
     fn default() -> Registry {
-        let minor = kubernetes::served();
-        let snapshot = Arc::new(Snapshot::new(rows_in(minor).iter().cloned(), Vec::new(), 0));
-        Registry {
-            current: RwLock::new(Current { snapshot, of: (0, 0, minor) }),
-            stored: None,
-            bundled: RwLock::default(),
-        }
+        let snapshot = Arc::new(Snapshot::new(RESOURCES.iter().cloned(), Vec::new(), 0));
+        Registry { current: RwLock::new(Current { snapshot, of: (0, 0) }), stored: None, bundled: RwLock::default() }
     }
 }
 
@@ -239,8 +233,7 @@ impl Registry {
             }
             None => return self.current.read().snapshot.clone(),
         };
-        let minor = kubernetes::served();
-        let of = (definitions.generation, services.generation, minor);
+        let of = (definitions.generation, services.generation);
         let current = self.current.read();
         if current.of == of {
             return current.snapshot.clone();
@@ -250,7 +243,7 @@ impl Registry {
         if current.of != of {
             let bundled = self.bundled.read();
             let bundled = bundled.iter().filter(|(name, _)| !definitions.serves(name)).map(|(_, row)| row.clone());
-            let rows = rows_in(minor).iter().cloned().chain(definitions.rows()).chain(bundled);
+            let rows = RESOURCES.iter().cloned().chain(definitions.rows()).chain(bundled);
             let generation = current.snapshot.generation + 1;
             *current = Current { snapshot: Arc::new(Snapshot::new(rows, services.services(), generation)), of };
         }

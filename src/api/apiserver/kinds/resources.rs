@@ -16,7 +16,7 @@ use std::fmt;
 use std::sync::Arc;
 
 pub use super::groups::{is_builtin_group, priorities};
-pub use super::rows::{RESOURCES, builtin, rows_in};
+pub use super::rows::{RESOURCES, builtin};
 pub use super::verbs::{Dependents, Scope, Subresource, SubresourceKind, Verbs, Virtual};
 
 /// Text of a row: static for built-in kinds, owned for custom ones.
@@ -92,10 +92,6 @@ pub struct Resource {
     pub deprecation: Option<String>,
     /// Whether the kind is being deleted: no objects are created any more.
     pub is_closing: bool,
-    /// The minor version of Kubernetes that first served it by default; 0 if all that can be served do.
-    pub since: u32,
-    /// Names of versions, subresources and selectable fields that came later than the kind, each with its minor version.
-    pub later_parts: Vec<(&'static str, u32)>,
     /// Whether stored objects may lack a default, because it came later.
     pub has_later_defaults: bool,
     /// `apiVersion` of stored values.
@@ -147,8 +143,6 @@ impl Resource {
             scale: None,
             deprecation: None,
             is_closing: false,
-            since: 0,
-            later_parts: Vec::new(),
             has_later_defaults: false,
             storage_api_version: String::new(),
             shared: false,
@@ -168,22 +162,6 @@ impl Resource {
         self.prefix = format!("/registry/{folder}/{plural}/").into();
         self.head = object::head(&api_version, &self.kind);
         (self.shared, self.storage_api_version) = (shared.is_some(), api_version);
-    }
-
-    /// The row as a minor version of Kubernetes serves it, if it does.
-    pub(super) fn as_of(self: &Arc<Resource>, minor: u32) -> Option<Arc<Resource>> {
-        if self.since > minor {
-            return None;
-        }
-        if self.later_parts.is_empty() {
-            return Some(self.clone());
-        }
-        let exists = |name: &str| !self.later_parts.iter().any(|(part, since)| *part == name && *since > minor);
-        let mut row = Resource::clone(self);
-        row.versions.retain(|version| exists(version));
-        row.subresources.retain(|subresource| exists(subresource.name));
-        row.fields.retain(|field| exists(field));
-        Some(Arc::new(row))
     }
 
     /// Whether objects live in a namespace.

@@ -13,18 +13,6 @@ impl Resource {
         self
     }
 
-    pub(crate) fn since(mut self, minor: u32) -> Resource {
-        self.since = minor;
-        self
-    }
-
-    /// One of the row's versions, subresources or selectable fields exists only from this minor version on. The storage version
-    /// must exist in all.
-    pub(crate) fn part_since(mut self, name: &'static str, minor: u32) -> Resource {
-        self.later_parts.push((name, minor));
-        self
-    }
-
     pub(crate) fn later_defaults(mut self) -> Resource {
         self.has_later_defaults = true;
         self

@@ -5,21 +5,13 @@ use crate::definitions;
 use crate::encoding::convert;
 use crate::table::{Printing, cluster as print, extensions, pod, storage, workloads as work};
 use coracle_apimachinery::budget::Lazy;
-use coracle_apimachinery::kubernetes::{EMULATED_MINOR, MINOR};
 use coracle_strategy::fixed;
 use std::sync::Arc;
 
 /// All built-in kinds in the order discovery lists groups.
 pub static RESOURCES: Lazy<Vec<Arc<Resource>>> = Lazy::new(|| rows().into_iter().map(Arc::new).collect());
 
-/// The rows that the API has while it serves this minor version.
-pub fn rows_in(minor: u32) -> &'static [Arc<Resource>] {
-    static EMULATED: Lazy<Vec<Arc<Resource>>> =
-        Lazy::new(|| RESOURCES.iter().filter_map(|row| row.as_of(EMULATED_MINOR)).collect());
-    if minor < MINOR { EMULATED.as_slice() } else { RESOURCES.as_slice() }
-}
-
-/// The row of a built-in kind, even if it is not served yet: no definition may take its place in the store.
+/// The row of a built-in kind.
 pub fn builtin(group: &str, plural: &str) -> Option<&'static Resource> {
     RESOURCES.iter().find(|r| r.group == group && r.plural == plural).map(Arc::as_ref)
 }
@@ -286,12 +278,10 @@ fn cluster() -> Vec<Resource> {
             .sub("approval", SubresourceKind::Approval, Verbs::GET_PATCH_UPDATE)
             .status(),
         row("certificates.k8s.io", "ClusterTrustBundle", "clustertrustbundles", Cluster)
-            .since(37)
             .prints(&print::TRUST_BUNDLE)
             .strategy(&coracle_strategy::certificate::trust_bundle::TRUST_BUNDLE)
             .fields(&["spec.signerName"]),
         row("certificates.k8s.io", "PodCertificateRequest", "podcertificaterequests", Namespaced)
-            .since(37)
             .prints(&print::POD_CERTIFICATE_REQUEST)
             .strategy(&coracle_strategy::certificate::pod_request::POD_REQUEST)
             .fixed(fixed::SPEC)
@@ -337,8 +327,7 @@ fn cluster() -> Vec<Resource> {
             .prints(&storage::CSI_NODE)
             .returned()
             .strategy(&coracle_strategy::storage::NODE)
-            .status()
-            .part_since("status", 37),
+            .status(),
         row(storage, "CSIStorageCapacity", "csistoragecapacities", Namespaced)
             .fixed(fixed::CSI_CAPACITY)
             .strategy(&coracle_strategy::storage::CAPACITY),
@@ -383,7 +372,6 @@ fn cluster() -> Vec<Resource> {
             .returned()
             .strategy(&coracle_strategy::device::CLASS),
         row(resource, "DeviceTaintRule", "devicetaintrules", Cluster)
-            .since(37)
             .prints(&print::DEVICE_TAINT_RULE)
             .strategy(&coracle_strategy::device::TAINT_RULE)
             .status(),
@@ -402,8 +390,7 @@ fn cluster() -> Vec<Resource> {
             .returned()
             .strategy(&coracle_strategy::device::SLICE)
             .fixed(fixed::RESOURCE_SLICE)
-            .fields(&["spec.nodeName", "spec.driver", "spec.pool.name"])
-            .part_since("spec.pool.name", 37),
+            .fields(&["spec.nodeName", "spec.driver", "spec.pool.name"]),
         row(flow, "FlowSchema", "flowschemas", Cluster)
             .prints(&print::FLOW_SCHEMA)
             .strategy(&coracle_strategy::flow::SCHEMA)
@@ -428,11 +415,11 @@ fn extension() -> Vec<Resource> {
         .strategy(&definitions::writing::DEFINITION)
         .prints(&extensions::DEFINITION)
         .status();
-    // Stored in the version that the previous release serves.
+    // Existing objects are stored as v1beta1.
     let beta = |kind: &'static str, plural: &'static str| {
         let mut row = Resource::new(admission, &["v1beta1"], kind, plural, Scope::Cluster);
         row.versions.insert(0, "v1".into());
-        row.part_since("v1", 36).category("api-extensions").any_finalizer()
+        row.category("api-extensions").any_finalizer()
     };
     let mut service = row("apiregistration.k8s.io", "APIService", "apiservices").status();
     service.strategy = &coracle_strategy::api_service::API_SERVICE;
@@ -466,7 +453,6 @@ fn extension() -> Vec<Resource> {
             "storageversionmigrations",
             Scope::Cluster,
         )
-        .since(37)
         .strategy(&coracle_strategy::migration::MIGRATION)
         .prints(&extensions::MIGRATION)
         .fixed(fixed::SPEC)
@@ -500,7 +486,7 @@ fn usage() -> Vec<Resource> {
     let row = |kind: &'static str, plural: &'static str, scope| {
         let mut row = Resource::new("metrics.k8s.io", &["v1beta1"], kind, plural, scope);
         row.versions.insert(0, "v1".into());
-        row.part_since("v1", 37).verbs(Verbs::GET.or(Verbs::LIST)).answers(Virtual::Usage)
+        row.verbs(Verbs::GET.or(Verbs::LIST)).answers(Virtual::Usage)
     };
     vec![row("NodeMetrics", "nodes", Scope::Cluster), row("PodMetrics", "pods", Scope::Namespaced)]
 }
@@ -517,17 +503,6 @@ mod tests {
             assert!(seen.insert((row.group.clone(), row.plural.clone())), "{row:?} twice");
             assert!(is_builtin_group(&row.group), "{row:?}: unknown group");
         }
-    }
-
-    #[test]
-    fn later_parts_exist_and_leave_the_storage_version() {
-        for row in RESOURCES.iter() {
-            for (part, _) in &row.later_parts {
-                let is_field = row.fields.iter().any(|field| field == part);
-                assert!(row.serves(part) || row.subresource(part).is_some() || is_field, "{row:?}: {part}");
-            }
-        }
-        assert!(rows_in(EMULATED_MINOR).iter().all(|row| row.since == 0 && row.serves(&row.storage_version)));
     }
 
     #[test]

@@ -52,7 +52,7 @@ pub fn hash(group: &str, version: &str, rows: &[&Resource]) -> String {
             .chain_update(DESCRIPTIONS)
     });
     let mut digest = TABLE.clone();
-    digest.update(format!("{} {group}/{version}", kubernetes::served()));
+    digest.update(format!("{} {group}/{version}", kubernetes::MINOR));
     for row in rows {
         digest.update(format!("\n{} {:?} {:?}", row.plural, row.verbs, row.subresources));
         if let Some(definition) = row.definition() {
@@ -64,7 +64,7 @@ pub fn hash(group: &str, version: &str, rows: &[&Resource]) -> String {
 
 /// The `info` of a document, with the version of Kubernetes that it describes.
 fn info() -> Value {
-    json!({"title": "Kubernetes", "version": format!("1.{}", kubernetes::served())})
+    json!({"title": "Kubernetes", "version": kubernetes::SERIES})
 }
 
 /// A short name of a text that changes when the text does.
@@ -173,11 +173,8 @@ mod tests {
     }
 
     #[test]
-    fn a_parameter_is_listed_only_in_the_versions_that_have_it() {
-        let is_listed = || read("node.k8s.io", "v1")["paths"].to_string().contains("\"shardSelector\"");
-        assert!(is_listed());
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert!(!is_listed());
+    fn a_list_has_the_parameter_of_shards() {
+        assert!(read("node.k8s.io", "v1")["paths"].to_string().contains("\"shardSelector\""));
     }
 
     #[test]

@@ -1,6 +1,5 @@
 //! One path of a document: its operations, their bodies, answers and parameters.
 
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::ordering::Order;
 use coracle_strategy::catalog::Catalog;
 use serde_json::{Map, Value, json};
@@ -86,7 +85,7 @@ impl Operation {
             "deletecollection" => [SELECTION, DELETION].concat(),
             _ => Vec::new(),
         };
-        own.into_iter().filter(|key| *key != "shardSelector" || kubernetes::serves(36)).chain(["pretty"]).collect()
+        own.into_iter().chain(["pretty"]).collect()
     }
 
     /// Parameters of path and query, sorted by name.

@@ -22,7 +22,6 @@ use crate::table;
 use bytes::{Bytes, BytesMut};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::watch::BookmarkRequests;
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::status::Status;
 use coracle_http::server::respond;
 use coracle_storage::heavy;
@@ -442,7 +441,7 @@ pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
         _charge: Component::Connections.charge(WATCH_BYTES),
     };
     let shutdown = call.server.shutdown();
-    let is_watch_list = options.send_initial_events == Some(true) && options.bookmarks && kubernetes::serves(37);
+    let is_watch_list = options.send_initial_events == Some(true) && options.bookmarks;
     let compressible = is_watch_list.then(|| Compressible::of(call)).flatten();
     if let Some(initial) = &mut stream.initial {
         initial.compressible.clone_from(&compressible);

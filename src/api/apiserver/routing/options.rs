@@ -6,7 +6,6 @@ use crate::kinds::resources::Resource;
 use bytes::Bytes;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::field_selector::FieldSelector;
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::selector::Selector;
 use coracle_apimachinery::status::Status;
 use coracle_schema::decode::FieldValidation;
@@ -309,7 +308,7 @@ impl DeleteOptions {
         let dry_run = raw.get("dryRun").and_then(Value::as_array);
         let dry_run = dry_run.into_iter().flatten().filter_map(Value::as_str).collect();
         let dry_run = check_dry_run(dry_run, &mut errors);
-        let is_unsafe = raw[UNSAFE_DELETE] == true && kubernetes::serves(37);
+        let is_unsafe = raw[UNSAFE_DELETE] == true;
         for other in ["propagationPolicy", "orphanDependents", "gracePeriodSeconds", "preconditions"] {
             if is_unsafe && !raw[other].is_null() {
                 errors.push(FieldError::invalid(UNSAFE_DELETE, true, format!("cannot be set together with .{other}")));

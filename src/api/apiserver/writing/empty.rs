@@ -5,7 +5,6 @@ use crate::routing::call::Call;
 use bytes::Bytes;
 use coracle_apimachinery::field::{ErrorList, ErrorType, FieldError};
 use coracle_apimachinery::json::from_slice;
-use coracle_apimachinery::kubernetes;
 use coracle_schema::node::{Kind, Schema, TypeId};
 use coracle_strategy::declarative;
 use serde_json::Value;
@@ -40,8 +39,7 @@ pub fn restate(kind: &str, body: &[u8], errors: &mut ErrorList) {
 /// Makes `null` of empty lists that Go always writes, unless the stored object has `[]`: the notation is never a change.
 pub fn unify(call: &Call<'_>, object: &mut Value, old: Option<&Value>) {
     let kind = call.storage_kind();
-    if kubernetes::serves(36)
-        && call.resource.has_protobuf()
+    if call.resource.has_protobuf()
         && let Ok(root) = codec::type_of(kind)
     {
         unify_struct(kind.schema, root, object, old.unwrap_or(&Value::Null));
@@ -71,7 +69,6 @@ fn unify_struct(schema: &Schema, id: TypeId, value: &mut Value, old: &Value) {
 #[cfg(test)]
 mod tests {
     use crate::testing::Harness;
-    use coracle_apimachinery::kubernetes::Emulation;
     use serde_json::{Value, json};
 
     #[tokio::test]
@@ -87,21 +84,6 @@ mod tests {
             let path = format!("/apis/{group}/v1/namespaces/default/{plural}");
             let (_, refused) = h.post(&path, json!({"metadata": {"name": "x"}, "spec": spec})).await;
             assert!(refused["message"].as_str().unwrap().contains(expected), "{refused}");
-        }
-    }
-
-    #[tokio::test]
-    async fn the_notation_of_an_empty_list_is_no_change_of_an_immutable_spec() {
-        let (old, h) = (Emulation::on_this_thread(), Harness::new());
-        let claims = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
-        let claim = |name: &str, requests: Value| json!({"metadata": {"name": name}, "spec": {"devices": {"requests": requests}}});
-        assert_eq!(h.post(claims, claim("old", json!([]))).await.0, 201);
-        drop(old);
-        assert_eq!(h.post(claims, claim("new", json!([]))).await.0, 201);
-        for (name, sent, stored) in [("old", Value::Null, json!([])), ("new", json!([]), Value::Null)] {
-            let merge = [("content-type", "application/merge-patch+json")];
-            let (code, patched) = h.send("PATCH", &format!("{claims}/{name}"), &merge, claim(name, sent)).await;
-            assert_eq!((code, &patched["spec"]["devices"]["requests"]), (200, &stored), "{patched}");
         }
     }
 }

@@ -10,7 +10,6 @@ use crate::routing::options::ListOptions;
 use crate::subresource::scale;
 use coracle_admission::interfaces::{Form, GroupVersion, ObjectInterfaces};
 use coracle_admission::policy::types;
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::selector::Selector;
 use coracle_apimachinery::status::Status;
 use coracle_cel::types::Type;
@@ -219,7 +218,7 @@ impl ObjectInterfaces for Call<'_> {
     }
 
     fn is_strict(&self) -> bool {
-        kubernetes::serves(36) && stricter::is_enforced(&self.context("", "", false))
+        stricter::is_enforced(&self.context("", "", false))
     }
 
     fn kind_of(&self, resource: &GroupVersion) -> Option<GroupVersion> {

@@ -16,7 +16,6 @@ use crate::service::ApiServer;
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::field::FieldError;
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
 use coracle_storage::heavy;
@@ -236,10 +235,8 @@ pub async fn update(call: &Call<'_>, body: Body) -> Result<Response<Body>, Statu
         Ok::<_, Status>(object)
     };
     // Nearly all updates need one attempt, so no copy is kept for a second.
-    let minor = kubernetes::served();
     let first = Mutex::new(Some(decode()?));
-    // After a rise, the stored object may have fields that the first decoding has dropped.
-    let decoded = || first.lock().take().filter(|_| kubernetes::served() == minor);
+    let decoded = || first.lock().take();
     modify(call, &options, &|_| decoded().map_or_else(decode, Ok)).await?.respond(call).await
 }
 

@@ -17,8 +17,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use coracle_apimachinery::field::{aggregate, quote};
+use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
-use coracle_apimachinery::{kubernetes, names};
 
 pub use self::headers::take_headers;
 pub use self::mode::Mode;
@@ -43,7 +43,7 @@ pub async fn impersonate(
 ) -> Result<Identity, Status> {
     let mut refusal = None;
     for mode in Mode::ALL {
-        if !kubernetes::serves(36) || !mode.applies(caller.user(), &wanted) {
+        if !mode.applies(caller.user(), &wanted) {
             continue;
         }
         let checks = Checks::new(authorizer, caller.user(), Some(mode));

@@ -98,11 +98,6 @@ fn a_constraint_limits_both_the_user_and_the_request() {
         assert!(scene.send(&pods("list"), &[(USER, user), (GROUP, SYSTEM_NODES)]).is_err(), "{user}");
     }
     assert!(scene.send(&pods("list"), &[(USER, "system:node:_"), (GROUP, SYSTEM_NODES)]).is_err());
-    let _old = kubernetes::Emulation::on_this_thread();
-    assert_eq!(
-        scene.send(&pods("list"), &[(USER, "jane")]).unwrap_err().message(),
-        r#"users "jane" is forbidden: User "bob" cannot impersonate resource "users" in API group "" at the cluster scope"#
-    );
 }
 
 #[test]

@@ -5,7 +5,6 @@
 use super::coverage;
 use super::rule::PolicyRule;
 use coracle_apimachinery::client::{ApiError, ApiResult, Client};
-use coracle_apimachinery::kubernetes;
 use futures::{StreamExt, TryStreamExt};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
@@ -123,31 +122,12 @@ fn parse_head(line: &str) -> Option<BootstrapObject> {
     Some(BootstrapObject { plural, namespace: namespace.to_owned(), name: name.to_owned(), object })
 }
 
-/// The line without its version column, and whether it counts in this minor version.
-fn parse_version(line: &str, minor: u32) -> Option<(&str, bool)> {
-    let Some((rest, last)) = line.rsplit_once(' ') else { return Some((line, true)) };
-    Some(match last.split_once(':') {
-        Some(("since", first)) => (rest, minor >= first.parse::<u32>().ok()?),
-        Some(("until", end)) => (rest, minor < end.parse::<u32>().ok()?),
-        _ => (line, true),
-    })
-}
-
-/// Parses the table for the served version; nothing of it is kept.
+/// Parses the table; nothing of it is kept.
 pub fn objects() -> Result<Vec<BootstrapObject>, BootstrapError> {
     let mut all: Vec<BootstrapObject> = Vec::new();
-    let (minor, mut head_counts) = (kubernetes::served(), true);
     for (number, line) in TABLE.lines().enumerate().filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
         let bad = || BootstrapError::BadTable { line: number + 1 };
-        let (line, counts) = parse_version(line, minor).ok_or_else(bad)?;
-        let is_rule = line.starts_with(' ');
-        if !is_rule {
-            head_counts = counts;
-        }
-        if !(counts && head_counts) {
-            continue;
-        }
-        if is_rule {
+        if line.starts_with(' ') {
             let rule = parse_rule(line).ok_or_else(bad)?;
             let rule = serde_json::to_value(rule).map_err(|_| bad())?;
             let rules = all.last_mut().and_then(|last| last.object.get_mut("rules")?.as_array_mut());
@@ -288,22 +268,16 @@ mod tests {
     }
 
     #[test]
-    fn roles_gain_the_new_rules_when_the_version_rises_and_lose_none() {
-        let emulation = kubernetes::Emulation::on_this_thread();
-        let old = objects().unwrap();
-        drop(emulation);
-        let new = objects().unwrap();
-        for later in ["clustertrustbundles", "podcertificaterequest", "devicetaintrules", "storagemigration", "/flagz"]
-        {
-            let has = |all: &[BootstrapObject]| all.iter().any(|o| o.object.to_string().contains(later));
-            assert!(!has(&old) && has(&new), "{later}");
-        }
-        let both = |name: &str| [find(&old, "clusterroles", name), find(&new, "clusterroles", name)];
-        let [stored, wanted] = both("system:kube-scheduler");
-        assert!(repaired(&stored, &wanted).unwrap().to_string().contains("resourceclaims/binding"));
-        let [stored, wanted] = both("system:controller:expand-controller");
-        assert!(stored.to_string().contains("services") && !wanted.to_string().contains("services"));
+    fn a_stored_role_gains_new_rules_and_loses_none() {
+        let wanted = find(&objects().unwrap(), "clusterroles", "system:kube-scheduler");
+        let mut stored = wanted.clone();
+        let dropped = json!({"verbs": ["get"], "apiGroups": [""], "resources": ["dropped"]});
+        stored["rules"].as_array_mut().unwrap().push(dropped);
         assert_eq!(repaired(&stored, &wanted), None);
+        stored["rules"].as_array_mut().unwrap().retain(|rule| !rule.to_string().contains("resourceclaims/binding"));
+        let text = repaired(&stored, &wanted).unwrap().to_string();
+        assert!(text.contains("resourceclaims/binding"), "{text}");
+        assert!(text.contains("dropped"), "{text}");
     }
 
     #[test]

@@ -5,11 +5,8 @@ use crate::warnings::Warnings;
 use coracle_admission::manifests::SUFFIX;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::json::text_at;
-use coracle_apimachinery::{kubernetes, names};
+use coracle_apimachinery::names;
 use serde_json::Value;
-
-/// The minor version that turned on `ManifestBasedAdmissionControlConfig`.
-const RESERVED_SINCE: u32 = 37;
 
 /// Everything wrong with a webhook configuration, a policy or a binding from a file.
 pub fn validate(object: &Value) -> ErrorList {
@@ -42,7 +39,7 @@ pub fn warn_of_name(new: &Value, old: Option<&Value>, warnings: &mut Warnings) {
 }
 
 fn reservation(object: &Value) -> Option<String> {
-    let is_reserved = text_at(object, "/metadata/name").ends_with(SUFFIX) && kubernetes::serves(RESERVED_SINCE);
+    let is_reserved = text_at(object, "/metadata/name").ends_with(SUFFIX);
     let why = "are reserved for static manifest-based configurations and cannot be managed via the API";
     is_reserved.then(|| format!("names ending with {SUFFIX:?} {why}"))
 }

@@ -7,11 +7,11 @@ use crate::selector::label_selector;
 use crate::value::{int, list};
 use crate::warnings::Warnings;
 use coracle_admission::expressions::{Declared, scope};
-use coracle_admission::matching::{REVIEWS, REVIEWS_EXCLUDED_SINCE};
+use coracle_admission::matching::REVIEWS;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::json::text_at;
+use coracle_apimachinery::names;
 use coracle_apimachinery::ordering::Order;
-use coracle_apimachinery::{kubernetes, names};
 use coracle_cel::Program;
 use coracle_cel::types::Type;
 use http::Uri;
@@ -47,9 +47,6 @@ pub fn validate(mutates: bool, new: &Value, old: Option<&Value>) -> ErrorList {
 
 /// Warns about rules that name a resource which no webhook sees. What a rule with a wildcard means by it is not clear.
 pub fn warn_of_reviews(new: &Value, warnings: &mut Warnings) {
-    if !kubernetes::serves(REVIEWS_EXCLUDED_SINCE) {
-        return;
-    }
     for (i, webhook) in list(new, "/webhooks").iter().enumerate() {
         for (j, rule) in list(webhook, "/rules").iter().enumerate() {
             let (groups, resources) = (texts(&rule["apiGroups"]), texts(&rule["resources"]));

@@ -15,19 +15,7 @@ const SUBREQUESTS_MAX: usize = 8;
 /// Bytes of an expression and of opaque parameters.
 const TEXT_MAX: usize = 10 * 1024;
 
-/// The fields of taints and of consumable capacity, in the claim at this path.
-pub(super) const fn gated(below: &'static str) -> Gated {
-    const FIELDS: &[&str] = &[
-        "constraints[].distinctAttribute",
-        "requests[].exactly.capacity",
-        "requests[].exactly.tolerations",
-        "requests[].firstAvailable[].capacity",
-        "requests[].firstAvailable[].tolerations",
-    ];
-    Gated::new(below, FIELDS).until(36)
-}
-
-/// Those that are still off upstream.
+/// The fields that are still off upstream, in the claim at this path.
 pub(super) const fn alpha(below: &'static str) -> Gated {
     const FIELDS: &[&str] = &["requests[].exactly.derivedAttributes", "requests[].firstAvailable[].derivedAttributes"];
     Gated::new(below, FIELDS)

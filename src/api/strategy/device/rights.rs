@@ -4,7 +4,6 @@ use std::collections::{BTreeSet, HashMap};
 
 use coracle_apimachinery::device_claim::MAX_DEVICES;
 use coracle_apimachinery::field::{ErrorList, FieldError};
-use coracle_apimachinery::kubernetes;
 use coracle_auth::token_nodes::NODE_NAME;
 use coracle_auth::{Attributes, Decision, UserInfo};
 use serde_json::Value;
@@ -39,7 +38,7 @@ fn admin_access(context: &Context<'_>, list: &str, index: usize) -> Option<Field
 
 /// Allocating needs the synthetic subresource `binding`, and reporting on a device `driver` with its driver's name.
 pub(super) fn of_status(context: &Context<'_>, new: &Value, old: &Value) -> ErrorList {
-    if context.subresource != "status" || !kubernetes::serves(36) {
+    if context.subresource != "status" {
         return ErrorList::new();
     }
     let decide = |attributes: &Attributes<'_>| context.authorizer.authorize(context.identity, attributes);

@@ -29,23 +29,6 @@ const NO_SEMVER: &str = "must be a string compatible with semver.org spec 2.0.0"
 const ONLY_TRUE: &str = "must be either unset or set to true";
 
 pub(super) const GATED: &[Gated] = &[
-    Gated::new("spec", &["sharedCounters", "perDeviceNodeSelection"]).until(36),
-    Gated::new(
-        "spec.devices[]",
-        &[
-            "taints",
-            "consumesCounters",
-            "nodeName",
-            "nodeSelector",
-            "allNodes",
-            "bindsToNode",
-            "bindingConditions",
-            "bindingFailureConditions",
-            "allowMultipleAllocations",
-            "capacity[].requestPolicy",
-        ],
-    )
-    .until(36),
     Gated::new("spec", &["partitionTypeAttribute", "skipNodeOperations"]),
     Gated::new(
         "spec.devices[]",

@@ -22,21 +22,7 @@ const ADDRESSES_MAX: usize = 16;
 /// What identifies a device, or a share of it.
 const DEVICE_KEYS: [&str; 4] = ["driver", "pool", "device", "shareID"];
 
-/// The fields of consumable capacity and of binding conditions.
-pub(super) const GATED: Gated = Gated::new(
-    "status",
-    &[
-        "devices[].shareID",
-        "allocation.allocationTimestamp",
-        "allocation.devices.results[].shareID",
-        "allocation.devices.results[].consumedCapacity",
-        "allocation.devices.results[].bindingConditions",
-        "allocation.devices.results[].bindingFailureConditions",
-    ],
-)
-.until(36);
-
-/// Those that are still off upstream.
+/// The fields that are still off upstream.
 pub(super) const ALPHA: Gated = Gated::new("status", &["allocation.devices.results[].skipNodeOperations"]);
 
 pub(super) type DeviceId<'a> = [&'a str; 4];

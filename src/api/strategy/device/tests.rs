@@ -1,4 +1,3 @@
-use coracle_apimachinery::kubernetes::Emulation;
 use coracle_auth::token_nodes::NODE_NAME;
 use coracle_auth::{Attributes, Decision, UserInfo};
 use serde_json::{Value, json};
@@ -35,7 +34,7 @@ fn of_device(mut device: Value) -> ErrorList {
 }
 
 #[test]
-fn fields_of_beta_features_are_kept_from_1_36_on_and_alpha_fields_never() {
+fn fields_of_beta_features_are_kept_and_alpha_fields_never() {
     let kept = |strategy: &Strategy, spec: &Value| {
         let mut object = json!({"spec": spec});
         strategy.gated.iter().for_each(|gated| gated.drop_unused(&mut object, None));
@@ -48,10 +47,6 @@ fn fields_of_beta_features_are_kept_from_1_36_on_and_alpha_fields_never() {
     assert_eq!(kept(&SLICE, &slice), json!({"devices": [{"taints": [{}], "attributes": {"a": {}}}]}));
     assert_eq!(kept(&CLAIM, &claim), json!({"devices": {"requests": [{"exactly": {"tolerations": [{}]}}]}}));
     assert_eq!(kept(&CLASS, &class), class);
-    let _old = Emulation::on_this_thread();
-    assert_eq!(kept(&SLICE, &slice), json!({"devices": [{"attributes": {"a": {}}}]}));
-    assert_eq!(kept(&CLAIM, &claim), json!({"devices": {"requests": [{"exactly": {}}]}}));
-    assert_eq!(kept(&CLASS, &class), json!({}));
 }
 
 #[test]

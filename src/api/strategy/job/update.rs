@@ -1,7 +1,7 @@
 //! What of a Job's spec may change.
 
+use coracle_apimachinery::conditions;
 use coracle_apimachinery::field::{ErrorList, FieldError};
-use coracle_apimachinery::{conditions, kubernetes};
 use serde_json::Value;
 
 use super::{IMMUTABLE, selected_spec};
@@ -29,8 +29,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> ErrorList {
     errors
 }
 
-/// A suspended Job may be directed to other nodes (KEP-2926). From 1.36 on it may also change its resources, and both even if it
-/// has run before (KEP-5440).
+/// A suspended Job may be directed to other nodes (KEP-2926) and change its resources, even if it has run before (KEP-5440).
 fn template_change(template: &Field, job: &Value) -> Option<FieldError> {
     let (is, was) = (template.value, &job["spec"]["template"]);
     let (is_suspended, is_new) = (truth(job, "/spec/suspend"), job["status"]["startTime"].is_null());
@@ -39,13 +38,11 @@ fn template_change(template: &Field, job: &Value) -> Option<FieldError> {
     if is == was {
         return None;
     }
-    if is_suspended && has_stopped && kubernetes::serves(36) {
+    if is_suspended && has_stopped {
         let [is, was] = [is, was].map(|template| without_resources(without_directives(template))["spec"].take());
         return (is != was).then(|| internal::shown_as("core.PodSpec", template.get("spec").invalid(IMMUTABLE)));
     }
-    let is_redirected =
-        is_suspended && is_new && !kubernetes::serves(36) && without_directives(is) == without_directives(was);
-    (!is_redirected).then(|| template.invalid(IMMUTABLE))
+    Some(template.invalid(IMMUTABLE))
 }
 
 fn remove(value: &mut Value, path: &str, keys: &[&str]) {
@@ -100,7 +97,5 @@ mod tests {
         assert_eq!(accepted(false, &json!({})), [false; 3]);
         assert_eq!(accepted(true, &json!({"startTime": start})), [false; 3]);
         assert_eq!(accepted(true, &json!({"conditions": conditions, "active": 1})), [false; 3]);
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert_eq!([accepted(true, &json!({})), accepted(true, &stopped)], [[true, false, false], [false; 3]]);
     }
 }

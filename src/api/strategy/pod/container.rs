@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
-use coracle_apimachinery::{kubernetes, names};
+use coracle_apimachinery::names;
 use serde_json::Value;
 
 use super::{env, mounts, probe, security};
@@ -56,13 +56,8 @@ pub(super) fn init(spec: &Field, around: &Surroundings, errors: &mut ErrorList) 
     for container in containers.items() {
         common(&container, around, errors);
         let (name, policy) = (container.get("name"), container.get("restartPolicy"));
-        let (rules, is_sidecar) = (container.get("restartPolicyRules"), policy.text() == "Always");
-        if is_sidecar && !rules.is_empty() && !kubernetes::serves(36) {
-            let why = "restartPolicyRules are not allowed for init containers with restart policy Always";
-            errors.push(rules.forbidden(why));
-        } else {
-            restart_policy(&container, errors);
-        }
+        let is_sidecar = policy.text() == "Always";
+        restart_policy(&container, errors);
         if !seen.insert(name.text()) && !name.is_empty() {
             errors.push(name.duplicate());
         }
@@ -206,7 +201,7 @@ fn restart_policy(container: &Field, errors: &mut ErrorList) {
     if rules.list().len() > RULES_MAX {
         errors.push(FieldError::too_many(rules.to_string(), rules.list().len(), RULES_MAX));
     }
-    let actions: &[&str] = if kubernetes::serves(36) { &["Restart", "RestartAllContainers"] } else { &["Restart"] };
+    let actions: &[&str] = &["Restart", "RestartAllContainers"];
     for rule in rules.items() {
         let (action, codes) = (rule.get("action"), rule.get("exitCodes"));
         if !actions.contains(&action.text()) {

@@ -34,7 +34,6 @@ mod volume;
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::json::text_at;
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::qos::QosClass;
 use coracle_apimachinery::resource::{PodResources, default_pod_level};
 use serde_json::{Value, json};
@@ -95,12 +94,10 @@ fn is_mirror(pod: &Value) -> bool {
     pod["metadata"]["annotations"].get(MIRROR).is_some()
 }
 
-/// From 1.37 on, the pod's own resources get their defaults only here, after admission has given the containers theirs.
+/// The pod's own resources get their defaults only here, after admission has given the containers theirs.
 fn default_resources(pod: &mut Value) {
-    if kubernetes::serves(37)
-        && let Some(spec) = pod.get_mut("spec").and_then(Value::as_object_mut)
-    {
-        default_pod_level(spec, PodResources::with_all_defaults);
+    if let Some(spec) = pod.get_mut("spec").and_then(Value::as_object_mut) {
+        default_pod_level(spec);
     }
 }
 
@@ -147,9 +144,7 @@ fn prepare_update(context: &Context<'_>, new: &mut Value, old: &Value) {
         default_resources(new);
     }
     if context.subresource.is_empty() {
-        if kubernetes::serves(37) {
-            keep_omitted(new, old, "spec", &["resources"]);
-        }
+        keep_omitted(new, old, "spec", &["resources"]);
         let mut status = old["status"].clone();
         let was_gated = !list(old, "/spec/schedulingGates").is_empty();
         if was_gated

@@ -2,7 +2,6 @@
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::json::text_at;
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::qos::QosClass;
 use serde_json::Value;
 
@@ -26,11 +25,6 @@ pub(super) fn validate(new: &Value, old: &Value) -> ErrorList {
     // What may change is set back in this copy, which must then equal the old spec.
     let (mut rest, old) = (new["spec"].clone(), &old["spec"]);
     if has_amounts(old) || has_amounts(&rest) {
-        if !kubernetes::serves(36) {
-            let why = "resize of pods with pod-level resources is forbidden when InPlacePodLevelResourcesVerticalScalingEnabled feature gate is disabled";
-            errors.push(FieldError::forbidden("", why));
-            return errors;
-        }
         pod_level(&mut rest, old, &mut errors);
     }
     let moved = ordering(&rest, old);
@@ -112,9 +106,6 @@ fn init_container(container: &mut Value, old: &Value, index: usize, errors: &mut
         return;
     }
     let is_sidecar = old["restartPolicy"] == "Always";
-    if !is_sidecar && !kubernetes::serves(36) {
-        return errors.push(FieldError::forbidden("spec", "resources for non-sidecar init containers are immutable"));
-    }
     keep_compute(container, old);
     let mut refuse = |why: &str| errors.push(FieldError::forbidden(format!("spec.initContainers[{index}]"), why));
     if *container != *old {
@@ -184,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pods_own_cpu_and_memory_can_be_resized_once_that_is_served() {
+    fn the_pods_own_cpu_and_memory_can_be_resized() {
         let own = |resources: Value| json!({"resources": resources});
         assert_eq!(resized(own(cpu("2")), own(cpu("1"))), "");
         let limited = json!({"requests": {"cpu": "1"}, "limits": {"memory": "1Gi"}});
@@ -198,8 +189,6 @@ mod tests {
         let mut with = without.clone();
         with["resources"] = cpu("2");
         assert_eq!(resized(with, without), "");
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert!(resized(own(cpu("2")), own(cpu("1"))).ends_with("feature gate is disabled"));
     }
 
     #[test]
@@ -211,7 +200,5 @@ mod tests {
         let by = |policy: &str| resized(init("2", policy), init("1", policy));
         assert_eq!(by("NotRequired"), "");
         assert!(by("RestartContainer").starts_with("spec.initContainers[0]: Forbidden: non-sidecar init containers"));
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert!(by("NotRequired").ends_with("resources for non-sidecar init containers are immutable"));
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
-use coracle_apimachinery::{kubernetes, names};
+use coracle_apimachinery::names;
 use serde_json::Value;
 
 use super::volume::descending_path;
@@ -42,8 +42,7 @@ pub(super) fn pod(spec: &Field, errors: &mut ErrorList) {
     app_armor(&context.get("appArmorProfile"), errors);
     context.get("supplementalGroupsPolicy").check_one_of(errors, &["Merge", "Strict"]);
     // `MountOption` means what no policy means: volumes that cannot be mounted with a label are relabelled.
-    let policies: &[&str] = if kubernetes::serves(37) { &["MountOption", "Recursive"] } else { &["Recursive"] };
-    context.get("seLinuxChangePolicy").check_one_of(errors, policies);
+    context.get("seLinuxChangePolicy").check_one_of(errors, &["MountOption", "Recursive"]);
     let shared = spec.get("shareProcessNamespace");
     if shared.truth() && spec.get("hostPID").truth() {
         errors.push(shared.invalid("ShareProcessNamespace and HostPID cannot both be enabled"));

@@ -23,16 +23,13 @@ pub(super) fn texts(errors: &ErrorList) -> String {
 }
 
 #[test]
-fn a_rule_may_restart_all_containers_once_that_is_served() {
+fn a_rule_may_restart_all_containers() {
     let rules = json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}}]);
     let faults = |list: &str, policy: &str| {
         let container = container("r", json!({"restartPolicy": policy, "restartPolicyRules": rules}));
         texts(&create(&pod(json!({list: [container]}))))
     };
     assert_eq!([faults("containers", "Never"), faults("initContainers", "Always")], ["", ""]);
-    let _old = kubernetes::Emulation::on_this_thread();
-    assert!(faults("containers", "Never").ends_with(r#"supported values: "Restart""#));
-    assert!(faults("initContainers", "Always").contains("restartPolicyRules are not allowed"));
 }
 
 #[test]
@@ -54,16 +51,12 @@ fn the_pods_own_resources_are_completed_from_its_containers() {
         "one container has no limits"
     );
     assert_eq!(defaulted(json!({}), &amounts), json!({}));
-    let _old = kubernetes::Emulation::on_this_thread();
-    assert_eq!(defaulted(json!({"requests": {"cpu": "5"}}), &amounts), json!({"requests": {"cpu": "5"}}));
 }
 
 #[test]
 fn empty_resources_of_the_pod_leave_its_class_to_the_containers() {
     let spec = json!({"resources": {}, "containers": [{"resources": {"requests": {"cpu": "1"}}}]});
     assert_eq!(qos_class(&spec), QosClass::Burstable);
-    let _old = kubernetes::Emulation::on_this_thread();
-    assert_eq!(qos_class(&spec), QosClass::BestEffort);
 }
 
 #[test]

@@ -13,7 +13,7 @@ pub mod validation;
 use std::collections::{HashMap, HashSet};
 
 use coracle_apimachinery::json::text_at;
-use coracle_apimachinery::{kubernetes, names};
+use coracle_apimachinery::names;
 use serde_json::{Map, Value, json};
 
 use super::value::{each_mut, int, list, object_mut};
@@ -40,9 +40,9 @@ pub static SERVICE: Strategy = Strategy {
     ..Strategy::DEFAULT
 };
 
-/// What is wrong with the name of a Service. From 1.36 on it may begin with a digit (KEP-5311).
+/// What is wrong with the name of a Service. It may begin with a digit (KEP-5311).
 pub fn name_faults(name: &str) -> Vec<String> {
-    if kubernetes::serves(36) { names::dns1123_label(name) } else { names::dns1035_label(name) }
+    names::dns1123_label(name)
 }
 
 /// Whether the Service has cluster addresses: all but ExternalName.

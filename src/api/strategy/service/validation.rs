@@ -257,9 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_may_begin_with_a_digit_once_that_is_served() {
+    fn a_name_may_begin_with_a_digit() {
         assert!(crate::service::name_faults("1st").is_empty());
-        let _old = coracle_apimachinery::kubernetes::Emulation::on_this_thread();
-        assert!(!crate::service::name_faults("1st").is_empty());
     }
 }

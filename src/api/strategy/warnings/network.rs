@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use coracle_apimachinery::kubernetes;
 use serde_json::Value;
 
 use super::Warnings;
@@ -63,7 +62,7 @@ pub fn service(new: &Field, _: Option<&Value>, out: &mut Warnings) {
     }
     addresses(&spec, "externalIPs[]", out);
     let is_name = spec.get("type").text() == "ExternalName";
-    if has("externalIPs") && !is_headless(spec.value) && !is_name && kubernetes::serves(36) {
+    if has("externalIPs") && !is_headless(spec.value) && !is_name {
         out.add(&"spec.externalIPs is deprecated and may no longer be implemented in some clusters");
     }
     addresses(&spec, "loadBalancerIP", out);
@@ -141,7 +140,5 @@ mod tests {
         };
         assert!(is_deprecated("ClusterIP", "10.43.0.5"));
         assert!(!is_deprecated("ClusterIP", "None") && !is_deprecated("ExternalName", ""));
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert!(!is_deprecated("ClusterIP", "10.43.0.5"));
     }
 }

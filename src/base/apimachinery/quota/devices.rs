@@ -5,7 +5,6 @@ use serde_json::Value;
 use super::{DEVICES_OF_CLASS, Evaluator, device_usage};
 use crate::device_claim::{CLASS_RESOURCE_PREFIX, EXTENDED_ANNOTATION};
 use crate::json::{items, text, text_at};
-use crate::kubernetes;
 use crate::resource::{ResourceList, add};
 
 /// The other objects on which the usage of a claim depends.
@@ -44,9 +43,6 @@ fn owner(claim: &Value) -> Option<(&str, &str)> {
 /// Those of `lookup`.
 pub fn extended_usage<L: Lookup>(claim: &Value, lookup: &L) -> Result<ResourceList, L::Error> {
     let (mut devices, mut used) = (ResourceList::new(), ResourceList::new());
-    if !kubernetes::serves(36) {
-        return Ok(used);
-    }
     device_usage(&claim["spec"], &mut devices);
     for (name, amount) in &devices {
         let Some(class) = name.strip_suffix(DEVICES_OF_CLASS) else { continue };
@@ -120,7 +116,5 @@ mod tests {
         assert_eq!(used("u", &World(naming("other"), true)), [3, 3]);
         assert_eq!(used("u", &World(json!({}), false)), [3, 3]);
         assert_eq!(used("other", &World(json!({}), true)), [3, 3]);
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert!(used("other", &World(json!({}), true)).is_empty());
     }
 }

@@ -149,8 +149,7 @@ pub fn apply(
 /// takes nothing else.
 pub fn reset_fields(schema: &Schema, id: TypeId, group: &str, kind: &str, subresource: &str) -> Set {
     let (spec, status) = (schema.field(id, "spec").is_some(), schema.field(id, "status").is_some());
-    if !status || group == "networking.k8s.io" && kind == "ServiceCIDR" && !coracle_apimachinery::kubernetes::serves(36)
-    {
+    if !status {
         return Set::default();
     }
     let csr = kind == "CertificateSigningRequest";

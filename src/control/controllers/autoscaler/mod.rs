@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{HORIZONTAL_POD_AUTOSCALERS, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Resource};
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::selector::Selector;
 use coracle_controller_runtime::{
     Controller, Discovery, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term,
@@ -54,8 +53,7 @@ pub fn start(term: &Term, discovery: &Arc<Discovery>) {
     let subscriptions = vec![autoscalers.subscribe(move |delta| {
         let Some(object) = &delta.new else { return };
         if delta.old.as_ref().is_none_or(|old| old.generation != object.generation) {
-            // Clients of 1.35 count on one period in which they can update a new autoscaler without a conflict.
-            new.add_after(object.key.clone(), if kubernetes::serves(37) { Duration::ZERO } else { SYNC_PERIOD });
+            new.add(object.key.clone());
         }
     })];
     let api = term.api("horizontal-pod-autoscaler");
@@ -236,9 +234,7 @@ impl Period<'_> {
         self.remember(|history| history.begin(current, Timestamp::now()));
         // The API leaves a zero out.
         self.status.current_replicas = Some(current).filter(|current| *current != 0);
-        if kubernetes::serves(37) {
-            self.status.observed_generation = Some(self.object.generation);
-        }
+        self.status.observed_generation = Some(self.object.generation);
         // Somebody else has started the workload, so their next zero is a pause.
         if current != 0 && is_scaled_to_zero(&self.status) {
             self.set_not_scaled_to_zero();
@@ -362,7 +358,7 @@ impl Period<'_> {
         }
         let message = format!("the HPA controller was able to update the target scale to {to}");
         self.set("AbleToScale", true, "SucceededRescale", message);
-        if to != 0 && kubernetes::serves(37) {
+        if to != 0 {
             self.set_not_scaled_to_zero();
         }
         let message = format!("New size: {to}; reason: {why}");

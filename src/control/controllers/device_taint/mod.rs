@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{DEVICE_TAINT_RULES, PODS, RESOURCE_CLAIMS, RESOURCE_SLICES};
 use coracle_apimachinery::client::{Api, Informer, Informers, Key, Object, Subscription};
-use coracle_apimachinery::{device_claim, kubernetes};
+use coracle_apimachinery::device_claim;
 use coracle_controller_runtime::{Controller, Events, Queue, Term, enqueue_self};
 use futures::future::join;
 use k8s_openapi::api::resource::v1::{DeviceTaintRule, ResourceClaim};
@@ -51,7 +51,6 @@ pub fn start(term: &Term) {
     term.start_task("device-taint-eviction", move || {
         let (api, events, cancel) = (api.clone(), events.clone(), cancel.clone());
         async move {
-            kubernetes::until_served(37).await;
             first_use(api.informers()).await;
             let (evict, report) = loops(api, &events);
             Box::pin(join(evict.run(&events, cancel.clone()), report.run(&events, cancel))).await;

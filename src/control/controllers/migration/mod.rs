@@ -22,7 +22,6 @@ use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object};
 use coracle_apimachinery::conditions::{find_json, is_true_json, set_json};
 use coracle_apimachinery::field::clip;
 use coracle_apimachinery::json::{items, text_at};
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::status::qualified;
 use coracle_controller_runtime::{
     Controller, Discovery, INFORMER_USER, Next, Queue, Reconcile, ReconcileError, Served, Term, enqueue_self,
@@ -55,7 +54,6 @@ pub fn start(term: &Term, discovery: &Arc<Discovery>) {
     term.start_task(NAME, move || {
         let (api, discovery, cancel, events) = (api.clone(), discovery.clone(), cancel.clone(), events.clone());
         async move {
-            kubernetes::until_served(37).await;
             // The garbage collector has this informer anyway.
             let migrations = api.informers().metadata_of(&STORAGE_VERSION_MIGRATIONS);
             let queue = Arc::new(Queue::default());

@@ -14,7 +14,7 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::failover::{LEASE_NAMESPACE, SERVER_ISOLATED};
 use coracle_apimachinery::migration::PENDING;
 use coracle_apimachinery::taint::{NOT_READY, UNREACHABLE, UNSCHEDULABLE};
-use coracle_apimachinery::{conditions, kubernetes, metered};
+use coracle_apimachinery::{conditions, metered};
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
 };
@@ -294,11 +294,7 @@ impl NodeLifecycle {
         let lease = self.leases.get(&Key::new(LEASE_NAMESPACE, key.name()));
         let grace = grace.saturating_add(lease.as_deref().map(metered::renewal_delay).unwrap_or_default());
         let is_reliable = self.vantage.is_reliable();
-        // The role of earlier versions cannot read leases.
-        if silence > grace
-            && kubernetes::serves(37)
-            && silent_conditions(&node, is_reliable, Timestamp::now()).is_some()
-        {
+        if silence > grace && silent_conditions(&node, is_reliable, Timestamp::now()).is_some() {
             self.refresh_lease(key.name()).await?;
             silence = self.silence(&object, &node);
         }

@@ -2,15 +2,13 @@
 //!
 //! Deployments and DaemonSets hash a dump of the template's Go struct (go-spew's `%#v`). `go_types.txt` has a line for each type
 //! in it: the name, then `FIELD:KEY:TYPE` for each field (no JSON key: embedded), or the underlying type. Other types are strings.
-//! A field that only some served versions have ends in `:since=MINOR` or `:until=MINOR`.
 //!
-//! Templates are matched by comparison, never by hash. So it does no harm that the values change with the served version, or
+//! Templates are matched by comparison, never by hash. So it does no harm that the values change with the version of Kubernetes, or
 //! differ from upstream's for templates with timestamps, managed fields or amounts from 100Ti on.
 
 use std::collections::HashMap;
 
 use coracle_apimachinery::budget::Lazy;
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::quantity::Quantity;
 use serde_json::Value;
 
@@ -24,7 +22,7 @@ static TYPES: Lazy<HashMap<&str, &str>> =
 
 /// The hash of a Deployment's or DaemonSet's template, with defaults set. `collisions` makes it another one.
 pub fn of_template(template: &Value, collisions: Option<i32>) -> String {
-    let mut dump = Dump { hash: FNV_OFFSET, minor: kubernetes::served() };
+    let mut dump = Dump { hash: FNV_OFFSET };
     dump.typed("v1.PodTemplateSpec", template);
     if let Some(collisions) = collisions {
         dump.write(i64::from(collisions).to_le_bytes());
@@ -46,8 +44,6 @@ fn spell(hash: u32) -> String {
 /// FNV-1a of the dump so far. The text is not kept: zero values make it far larger than the template.
 struct Dump {
     hash: u32,
-    /// The version of the types.
-    minor: u32,
 }
 
 impl Dump {
@@ -83,8 +79,7 @@ impl Dump {
     }
 
     fn structure(&mut self, fields: &str, value: &Value) {
-        let minor = self.minor;
-        self.sequence(["{", "}"], fields.split(' ').filter(|field| exists(field, minor)), |dump, field| {
+        self.sequence(["{", "}"], fields.split(' '), |dump, field| {
             let mut parts = field.split(':');
             let [name, key, go_type] = std::array::from_fn(|_| parts.next().unwrap_or_default());
             dump.write(format!("{name}:"));
@@ -100,12 +95,6 @@ impl Dump {
         }
         self.write(close);
     }
-}
-
-/// Whether a minor version has a field of `go_types.txt`.
-fn exists(field: &str, minor: u32) -> bool {
-    let Some((rest, bound)) = field.rsplit_once('=') else { return true };
-    bound.parse::<u32>().is_ok_and(|bound| (minor >= bound) == rest.ends_with("since"))
 }
 
 /// The dump of what is a scalar in JSON.
@@ -150,8 +139,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// The emulated values are those of kube-controller-manager 1.35.4 and of the previous release. That of the newest version
-    /// is computed from upstream's types.
+    /// The template's hash is computed from upstream's types, and the revision's is that of kube-controller-manager 1.35.4.
     #[test]
     fn a_template_has_upstreams_hashes_until_they_collide() {
         let container = json!({"name": "c", "image": "web:1", "imagePullPolicy": "IfNotPresent", "args": ["a && b"],
@@ -164,9 +152,7 @@ mod tests {
             "restartPolicy": "Always", "terminationGracePeriodSeconds": 30, "dnsPolicy": "ClusterFirst",
             "hostNetwork": true, "securityContext": {}, "schedulerName": "default-scheduler"}});
         assert_eq!(of_template(&template, None), "6c484684b7");
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert_eq!(of_template(&template, None), "76dcd9cf6");
-        assert_ne!(of_template(&template, Some(1)), "76dcd9cf6");
+        assert_ne!(of_template(&template, Some(1)), "6c484684b7");
         template["$patch"] = json!("replace");
         let data = json!({"spec": {"template": template}});
         assert_eq!(of_revision(&data, 0), "585f99cd8d");

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use coracle_apimachinery::client::Key;
 use coracle_apimachinery::device_claim::{CLASS_RESOURCE_PREFIX, EXTENDED_ANNOTATION, MAX_DEVICES};
 use coracle_apimachinery::ordering::{Gather, Order};
+use coracle_apimachinery::quantity;
 use coracle_apimachinery::resource::is_extended;
-use coracle_apimachinery::{kubernetes, quantity};
 use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, PodSpec};
 use k8s_openapi::api::resource::v1::{
     DeviceClaim, DeviceRequest, ExactDeviceRequest, ResourceClaim, ResourceClaimSpec,
@@ -21,8 +21,6 @@ use super::inventory::{Claim, Inventory};
 use crate::pod_info::PodInfo;
 use crate::world::Node;
 
-/// The minor version that turned it on.
-const SINCE: u32 = 36;
 /// How much of a pod's name leaves room for the rest of a claim's `generateName`.
 const NAME_MAX: usize = 200;
 
@@ -118,8 +116,7 @@ pub(super) struct Providers(BTreeMap<Box<str>, Box<str>>);
 
 impl Providers {
     pub(super) fn new(inventory: &Inventory, pod: &PodInfo) -> Providers {
-        let wanted = demands(pod).iter().filter(|_| kubernetes::serves(SINCE));
-        let resources: BTreeSet<&str> = wanted.map(|demand| &*demand.resource).gather();
+        let resources: BTreeSet<&str> = demands(pod).iter().map(|demand| &*demand.resource).gather();
         let classes = resources
             .into_iter()
             .filter_map(|name| Some((Box::<str>::from(name), Box::<str>::from(inventory.provider(name)?))));

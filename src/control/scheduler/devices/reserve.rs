@@ -8,7 +8,6 @@ use std::sync::Arc;
 use coracle_apimachinery::client::resource::{PODS, RESOURCE_CLAIMS};
 use coracle_apimachinery::client::{Api, ApiError, Key, PatchKind};
 use coracle_apimachinery::device_claim::{self, FINALIZER};
-use coracle_apimachinery::kubernetes;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
@@ -26,8 +25,6 @@ use crate::pod_info::{PodInfo, is_bound};
 
 /// Drivers and the controller write claims too.
 const CONFLICT_RETRIES: usize = 5;
-/// The minor version from which the API keeps `allocationTimestamp`.
-const TIMESTAMP_SINCE: u32 = 36;
 
 /// A claim that a pod is going to use.
 pub struct Reservation {
@@ -158,7 +155,7 @@ async fn write(
                 let patch = json!({"metadata": {"resourceVersion": version, "finalizers": finalizers}});
                 claim = api.patch(&RESOURCE_CLAIMS, key, "", PatchKind::Merge, &patch).await?.decode()?;
             }
-            let allocation_timestamp = kubernetes::serves(TIMESTAMP_SINCE).then(|| Time(Timestamp::now()));
+            let allocation_timestamp = Some(Time(Timestamp::now()));
             let allocation = AllocationResult { allocation_timestamp, ..reservation.allocation.clone() };
             claim.status.get_or_insert_default().allocation = Some(allocation);
         }

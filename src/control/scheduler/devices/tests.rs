@@ -457,15 +457,13 @@ fn init_containers_borrow_the_devices_of_later_containers() {
 }
 
 #[test]
-fn no_class_provides_for_an_outdated_agent_or_before_the_version_has_risen() {
+fn no_class_provides_for_an_outdated_agent() {
     let mut world = cluster();
     publish(&mut world, "a", &[0], json!({}));
     let pod = gpu_pod("p", "deviceclass.resource.kubernetes.io/gpu", 1);
     world.set_node(&node("a", crate::testing::outdated()));
     let refusal = place(&mut world, &pod).err().unwrap();
     assert!(refusal.contains("1 node(s) need an upgrade of their agent for DRAExtendedResource"), "{refusal}");
-    let _old = coracle_apimachinery::kubernetes::Emulation::on_this_thread();
-    assert!(place(&mut world, &pod).err().unwrap().contains("2 Insufficient deviceclass"));
 }
 
 #[test]

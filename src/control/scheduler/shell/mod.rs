@@ -52,8 +52,7 @@ fn unit_budget() -> budget::Budget {
 enum Report {
     Bound { pod: Arc<PodInfo>, node: Box<str>, is_nominated: bool, result: Result<(), BindError> },
     Reported,
-    DevicesListed { sources: usize },
-    VersionRisen,
+    DevicesListed,
 }
 
 type Requests = FuturesUnordered<BoxFuture<'static, Report>>;
@@ -148,14 +147,9 @@ impl Scheduler {
         match report {
             Report::Bound { pod, node, is_nominated, result } => self.end_binding(&pod, &node, is_nominated, result),
             Report::Reported => {}
-            Report::DevicesListed { sources } => {
-                self.world.devices.is_listed |= sources == self.device_subscriptions.len();
+            Report::DevicesListed => {
+                self.world.devices.is_listed = true;
                 self.queue.hint(Hint::DeviceClaim, Instant::now());
-            }
-            Report::VersionRisen => {
-                self.follow_devices();
-                // From now on, classes provide extended resources.
-                self.queue.hint_device_class(Instant::now());
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use coracle_apimachinery::budget;
 use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{
     CSI_DRIVERS, CSI_NODES, CSI_STORAGE_CAPACITIES, DEVICE_CLASSES, DEVICE_TAINT_RULES, NAMESPACES, NODES,
@@ -13,7 +14,6 @@ use coracle_apimachinery::failover::Handover;
 use coracle_apimachinery::memory::Shrink;
 use coracle_apimachinery::quarantine::{self, Verdict, Work};
 use coracle_apimachinery::reading::Unreadable;
-use coracle_apimachinery::{budget, kubernetes};
 use coracle_controller_runtime::EventType;
 use futures::future::{FutureExt, join_all};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
@@ -61,12 +61,12 @@ pub(super) const SOURCES: [(&Resource, Source); 10] = [
     (&PODS, Source::Pod),
 ];
 
-/// Followed from the first pod with claims or extended resources on, each once its minor version is served. Sorted by that.
-const DEVICE_SOURCES: [(&Resource, Source, u32); 4] = [
-    (&RESOURCE_CLAIMS, Source::DeviceClaim, 0),
-    (&DEVICE_CLASSES, Source::DeviceClass, 0),
-    (&RESOURCE_SLICES, Source::DeviceSlice, 0),
-    (&DEVICE_TAINT_RULES, Source::DeviceRule, 37),
+/// Followed from the first pod with claims or extended resources on.
+const DEVICE_SOURCES: [(&Resource, Source); 4] = [
+    (&RESOURCE_CLAIMS, Source::DeviceClaim),
+    (&DEVICE_CLASSES, Source::DeviceClass),
+    (&RESOURCE_SLICES, Source::DeviceSlice),
+    (&DEVICE_TAINT_RULES, Source::DeviceRule),
 ];
 
 pub(super) type Changes = mpsc::UnboundedSender<(Source, Delta)>;
@@ -280,22 +280,14 @@ impl Scheduler {
     }
 
     /// All listed objects are in `changes` before the report, and the loop empties that before it decides.
-    pub(super) fn follow_devices(&mut self) {
-        // A standby learns of a risen version only when it takes over, and by then there may be taint rules.
-        self.world.devices.is_listed = false;
+    fn follow_devices(&mut self) {
         let mut lists = Vec::new();
-        for (index, (resource, source, minor)) in DEVICE_SOURCES.into_iter().enumerate() {
-            if !kubernetes::serves(minor) {
-                self.requests.push(kubernetes::until_served(minor).map(|()| Report::VersionRisen).boxed());
-                break;
-            }
+        for (resource, source) in DEVICE_SOURCES {
             let informer = self.api.informers().of(resource);
-            if index == self.device_subscriptions.len() {
-                self.device_subscriptions.push(subscribe(&informer, source, &self.changes));
-            }
+            self.device_subscriptions.push(subscribe(&informer, source, &self.changes));
             lists.push(async move { informer.synced().await });
         }
-        self.requests.push(join_all(lists).map(|lists| Report::DevicesListed { sources: lists.len() }).boxed());
+        self.requests.push(join_all(lists).map(|_| Report::DevicesListed).boxed());
     }
 
     fn observe_devices(&mut self, source: Source, delta: &Delta) -> Result<(), serde_json::Error> {

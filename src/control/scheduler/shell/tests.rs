@@ -3,7 +3,6 @@
 use coracle_apimachinery::client::object::parse;
 use coracle_apimachinery::client::resource::NODES;
 use coracle_apimachinery::client::testing::scripted;
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::reading::unreadable::recorded;
 use coracle_controller_runtime::event::Recorder;
 use serde_json::json;
@@ -122,21 +121,6 @@ async fn a_report_is_repeated_for_a_changed_pod_unless_it_is_bound() {
         report_unschedulable(&api, &object, "Unschedulable", "full", None).await.unwrap();
         assert_eq!(requests.lock().iter().filter(|request| request.starts_with("PATCH")).count(), patches);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn no_device_is_allocated_between_the_rise_of_the_version_and_the_list_of_taint_rules() {
-    let informers = Informers::new(scripted(Vec::new()).0, Default::default(), Default::default());
-    let api = Api::new(scripted(Vec::new()).0, informers);
-    let (events, pods) = (Recorder::new().0.events(&api, NAME), api.informers().of(&PODS));
-    let mut scheduler = Scheduler::new(api, events, pods, mpsc::unbounded_channel().0);
-    let emulation = kubernetes::Emulation::on_this_thread();
-    scheduler.follow_devices();
-    scheduler.world.devices.is_listed = true;
-    assert_eq!(scheduler.device_subscriptions.len(), 3);
-    drop(emulation);
-    scheduler.collect_reports();
-    assert_eq!((scheduler.device_subscriptions.len(), scheduler.world.devices.is_listed), (4, false));
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Parser;
 use coracle_apimachinery::error_chain::explain;
-use coracle_apimachinery::kubernetes::{EMULATED_RELEASE, RELEASE};
+use coracle_apimachinery::kubernetes::RELEASE;
 use coracle_images::registry::Registries;
 use coracle_images::{ImageStore, Progress, extract};
 use coracle_node::lock::DataDirLock;
@@ -61,23 +61,30 @@ pub(super) fn provide(data_dir: &Path) -> anyhow::Result<PathBuf> {
             return Ok(program);
         }
         // An upgrade must not leave a machine that cannot reach the registry without kubectl, or delay each of its commands.
-        let previous = directory.join(format!("{NAME}-{EMULATED_RELEASE}"));
+        let Some(previous) = fetched_earlier(&directory) else {
+            return install(&directory, &program, owns_data_dir.then_some(data_dir)).map(|()| program);
+        };
         let failure = directory.join(WORK_DIRECTORY).join(FAILURE_MARKER);
-        if previous.is_file() && is_recent(&failure) {
+        if is_recent(&failure) {
             return Ok(previous);
         }
-        match install(&directory, &program, owns_data_dir.then_some(data_dir)) {
-            Err(error) if previous.is_file() => {
-                let cause = explain(error.as_ref());
-                eprintln!("coracle: warning: using kubectl {EMULATED_RELEASE}; failed to fetch {RELEASE}: {cause}");
-                // Without the marker, the next command retries.
-                let _ = fs::write(failure, cause);
-                Ok(previous)
-            }
-            installed => installed.map(|()| program),
-        }
+        let Err(error) = install(&directory, &program, owns_data_dir.then_some(data_dir)) else { return Ok(program) };
+        let cause = explain(error.as_ref());
+        eprintln!("coracle: warning: using {}; failed to fetch {RELEASE}: {cause}", previous.display());
+        // Without the marker, the next command retries.
+        let _ = fs::write(failure, cause);
+        Ok(previous)
     })();
     provided.map_err(|error| anyhow!(remedies(&explain(error.as_ref()), is_root)))
+}
+
+/// The kubectl that another release has fetched.
+fn fetched_earlier(directory: &Path) -> Option<PathBuf> {
+    let entries = fs::read_dir(directory).ok()?.flatten();
+    entries
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(FETCHED_PREFIX))
+        .map(|entry| entry.path())
+        .max()
 }
 
 fn is_recent(file: &Path) -> bool {

@@ -114,9 +114,6 @@ fn print_summary(status: &StatusView) {
     if let Some(upgrade) = &status.upgrade {
         print_line(format_args!("Upgrade  {}", upgrade.summary()));
     }
-    if let Some(emulation) = &status.emulation {
-        print_line(format_args!("Version  {emulation}"));
-    }
     if let Some(rotation) = &status.rotation {
         let ends = rotation.ends.map(|ends| format!("; the old keys expire at {ends:.0}")).unwrap_or_default();
         print_line(format_args!("Keys     rotating: {}{ends}", rotate_ca::summary(rotation)));

@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use clap::{ArgGroup, Args};
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::release::stamp;
 use coracle_node::upgrade::binaries::{Binaries, copy_verified};
 use coracle_node::upgrade::is_restarting;
@@ -99,9 +98,8 @@ pub fn run(args: &UpgradeArgs) -> anyhow::Result<ExitCode> {
     if args.finalize {
         let view: UpgradeView = call(instance, Method::POST, "/finalize", &())?;
         print_line(format_args!(
-            "The cluster version is {}, the newest that all servers support. The API is that of Kubernetes 1.{}.",
-            view.cluster_version,
-            kubernetes::minor_in(view.cluster_version)
+            "The cluster version is {}, the newest that all servers support.",
+            view.cluster_version
         ));
         return Ok(ExitCode::SUCCESS);
     }
@@ -291,14 +289,7 @@ fn follow(args: &UpgradeArgs, view: UpgradeView, wanted: Phase) -> anyhow::Resul
             (plan, responded) = (latest, Instant::now());
         }
     }
-    let code = conclude(&plan, wanted)?;
-    if wanted == Phase::Upgraded
-        && let Ok(view) = call::<UpgradeView>(&args.instance, Method::GET, "", &())
-        && let Some(emulation) = view.emulation()
-    {
-        print_line(format_args!("{emulation}."));
-    }
-    Ok(code)
+    conclude(&plan, wanted)
 }
 
 fn conclude(plan: &PlanView, wanted: Phase) -> anyhow::Result<ExitCode> {
@@ -326,8 +317,6 @@ fn print_status(view: &UpgradeView) {
     }
     let rises = view.rises_at.map(|end| format!("; it rises at {end:.0}, which ends the time to roll back"));
     print_line(format_args!("Cluster version  {}{}", view.cluster_version, rises.unwrap_or_default()));
-    let served = || format!("Kubernetes 1.{}", kubernetes::minor_in(view.cluster_version));
-    print_line(format_args!("API              {}", view.emulation().unwrap_or_else(served)));
     print_line("");
     print_machines(&view.machines);
 }

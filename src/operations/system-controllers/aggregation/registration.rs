@@ -4,9 +4,8 @@
 
 use coracle_apimachinery::client::resource::{API_SERVICES, CUSTOM_RESOURCE_DEFINITIONS};
 use coracle_apimachinery::client::{Api, Informer, Key};
-use coracle_apimachinery::kubernetes;
 use coracle_apiserver::aggregation::GROUP;
-use coracle_apiserver::kinds::resources::{priorities, rows_in};
+use coracle_apiserver::kinds::resources::{RESOURCES, priorities};
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
 use futures::future::{BoxFuture, FutureExt};
 use parking_lot::Mutex;
@@ -27,17 +26,6 @@ pub fn start(term: &Term) {
     let queue = Arc::new(Queue::default());
     let services = term.informers.of(&API_SERVICES);
     let definitions = term.informers.of(&CUSTOM_RESOURCE_DEFINITIONS);
-    if !kubernetes::serves(kubernetes::MINOR) {
-        let queue = queue.clone();
-        term.start_task("apiservice-registration-rise", move || {
-            let queue = queue.clone();
-            async move {
-                kubernetes::until_served(kubernetes::MINOR).await;
-                enqueue_builtin(&queue);
-                std::future::pending::<()>().await;
-            }
-        });
-    }
     enqueue_builtin(&queue);
     let (custom, versions) = (Arc::<Mutex<Custom>>::default(), queue.clone());
     let defined = custom.clone();
@@ -94,8 +82,7 @@ impl Definition {
 
 /// The built-in groups and versions that are served.
 fn builtin() -> impl Iterator<Item = (&'static str, &'static str)> {
-    let rows = rows_in(kubernetes::served());
-    let versions = rows.iter().flat_map(|row| row.versions.iter().map(|version| (&*row.group, &**version)));
+    let versions = RESOURCES.iter().flat_map(|row| row.versions.iter().map(|version| (&*row.group, &**version)));
     versions.filter(|(group, _)| ![GROUP, UNLISTED].contains(group))
 }
 

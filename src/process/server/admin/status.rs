@@ -12,8 +12,6 @@ use coracle_status::view::{OVERVIEW, StatusView, shortened};
 use coracle_status::{member_latency, paths};
 use coracle_storage::objects::Objects;
 use coracle_system_controllers::manifests;
-use coracle_upgrade::plan::Stored;
-use coracle_upgrade::view::UpgradeView;
 
 use super::{Admin, certificates, checks, disk_usage};
 use crate::api_address;
@@ -64,7 +62,6 @@ pub async fn collect(admin: &Admin, query: &Query) -> StatusView {
     let (problems, advice) = all.into_iter().partition(Finding::is_problem);
     StatusView {
         upgrade,
-        emulation: Stored::read(&cluster.node).ok().and_then(|stored| UpgradeView::of(&stored).emulation()),
         offsite,
         rotation,
         name: cluster.name.clone(),

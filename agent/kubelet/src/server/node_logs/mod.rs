@@ -18,7 +18,7 @@ use std::path::Path;
 
 use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::ordering::Order;
-use coracle_apimachinery::{kubernetes, percent};
+use coracle_apimachinery::percent;
 use coracle_common::query::Query;
 use coracle_volumes::subpath;
 use futures::TryStreamExt;
@@ -60,8 +60,7 @@ pub async fn respond(
     path: &str,
     query: &Query,
 ) -> Result<Response<Body>, Refusal> {
-    // A server of the previous release would pass on the requests of all readers, regardless of the default `node-logs`.
-    if !options.serves_system_logs || !kubernetes::serves(36) {
+    if !options.serves_system_logs {
         return Err(Refusal(StatusCode::METHOD_NOT_ALLOWED, "logs endpoint is disabled.".to_owned()));
     }
     if method != Method::GET {
@@ -183,8 +182,6 @@ mod tests {
         }
         let disabled = LogOptions { serves_system_logs: false, ..options };
         assert_eq!(get(&machine, &disabled, "/link").await.0, 405);
-        let _old = kubernetes::Emulation::on_this_thread();
-        assert_eq!(get(&machine, &LogOptions::default(), "/link").await.0, 405);
     }
 
     #[tokio::test]

@@ -63,18 +63,18 @@ fn events(plan: &Plan) -> Vec<String> {
 }
 
 #[test]
-fn a_replica_set_stays_current_when_the_served_version_changes_its_hash() {
+fn a_replica_set_stays_current_although_an_earlier_version_has_hashed_it() {
     let web = deployment(3, "a", json!({}));
-    let in_version = |is_emulated: bool, sets: Vec<ReplicaSet>| {
-        let _old = is_emulated.then(coracle_apimachinery::kubernetes::Emulation::on_this_thread);
+    let created = |sets: Vec<ReplicaSet>| {
         planned(&web, sets).changes.into_iter().find_map(|change| match change {
             Change::Create(set) => Some(*set),
             _ => None,
         })
     };
-    let [old, new] = [true, false].map(|is_emulated| in_version(is_emulated, Vec::new()).unwrap());
-    assert_ne!(old.metadata.name, new.metadata.name);
-    assert_eq!([in_version(false, vec![old]), in_version(true, vec![new])], [None, None]);
+    let set = created(Vec::new()).unwrap();
+    let (_, hash) = set.metadata.name.as_deref().unwrap().rsplit_once('-').unwrap();
+    let earlier = serde_json::to_string(&set).unwrap().replace(hash, "76dcd9cf6");
+    assert_eq!(created(vec![serde_json::from_str(&earlier).unwrap()]), None);
 }
 
 #[test]
