@@ -41,11 +41,9 @@ pub struct KeyState {
     pub revision: u64,
     /// Whether it holds the sealing key that a rotation names.
     pub sealing_key: bool,
-    /// Whether its version reads encrypted Secrets.
-    #[serde(default)]
+    /// Always true. Without it, a server of the previous release refuses to encrypt Secrets.
     pub decrypts: bool,
-    /// Whether its version enforces revocations.
-    #[serde(default)]
+    /// Always true. Without it, a server of the previous release refuses to revoke a node.
     pub revokes: bool,
 }
 

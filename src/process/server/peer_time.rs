@@ -85,7 +85,7 @@ async fn request(cluster: &Cluster, member: &Member) -> Option<io::Result<Respon
 
 fn time_of(response: &Response<Bytes>) -> Option<PeerTime> {
     if response.status() != StatusCode::UNAUTHORIZED {
-        return serde_json::from_slice::<peering::State>(response.body()).ok()?.time;
+        return Some(serde_json::from_slice::<peering::State>(response.body()).ok()?.time);
     }
     // Even a new certificate of this server has expired by that clock, but TLS has authenticated the date.
     let system = Timestamp::from_second(date_of(response.headers())?).ok()?;

@@ -57,17 +57,13 @@ pub struct State {
     pub leader: Option<String>,
     /// All servers it knows, with what the log holds on each as far as the leader knows.
     pub members: Vec<(Member, Option<u64>)>,
-    /// How far it has followed the cluster's keys; none if its version does not say.
-    #[serde(default)]
-    pub keys: Option<KeyState>,
-    /// Version of its program; earlier ones do not report it.
-    #[serde(default)]
-    pub version: Option<String>,
-    /// Its clock; earlier versions do not report it.
-    #[serde(default)]
-    pub time: Option<crate::peer_time::PeerTime>,
-    /// How it reaches each member; earlier versions do not report it.
-    #[serde(default)]
+    /// How far it has followed the cluster's keys.
+    pub keys: KeyState,
+    /// Version of its program.
+    pub version: String,
+    /// Its clock.
+    pub time: crate::peer_time::PeerTime,
+    /// How it reaches each member.
     pub listings: Vec<Listing>,
 }
 
@@ -152,9 +148,9 @@ fn state(cluster: &Cluster) -> State {
         member: own_member(cluster),
         leader: cluster.leader().map(coracle_raft::id_text::to_text),
         members: members.iter().map(|m| (Member::new(m.id, &m.name, &m.address), m.matched)).collect(),
-        keys: Some(cluster.keyring.state()),
-        version: Some(super::version().to_owned()),
-        time: Some(crate::peer_time::PeerTime::own()),
+        keys: cluster.keyring.state(),
+        version: super::version().to_owned(),
+        time: crate::peer_time::PeerTime::own(),
         listings: listing::own(cluster),
     }
 }
@@ -317,9 +313,9 @@ mod tests {
             member: member(1),
             leader: Some(coracle_raft::id_text::to_text(1)),
             members: vec![(member(1), Some(200)), (member(2), own)],
-            keys: None,
-            version: None,
-            time: None,
+            keys: KeyState::default(),
+            version: String::new(),
+            time: crate::peer_time::PeerTime::own(),
             listings: Vec::new(),
         };
         let own = coracle_raft::id_text::to_text(2);

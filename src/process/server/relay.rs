@@ -37,7 +37,7 @@ impl Nodes for ClusterNodes {
         let request = Request::post(INVITATION_PATH).header(header::HOST, "node").body(Body::empty());
         let Ok(request) = request else { return false };
         coracle_tasks::spawn(async move {
-            // Only the node's connection counts as a response. An earlier release returns 404.
+            // Only the node's connection counts as a response.
             let _ = timeout(INVITATION_TIMEOUT, link.send(request)).await;
         });
         true

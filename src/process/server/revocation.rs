@@ -43,7 +43,7 @@ pub struct Revoked {
 /// Revokes the credentials of the node `name`, frees the name and deletes what the node has published.
 ///
 /// # Errors
-/// 404 for a name that was never a node's; 409 for a server's, while a server is too old, or when the list is full.
+/// 404 for a name that was never a node's; 409 for a server's, or when the list is full.
 pub async fn revoke(Admin { api, cluster, settings, .. }: &Admin, name: &str) -> Result<Revoked, Status> {
     let conflict = |why: String| Status::new(StatusCode::CONFLICT, "Conflict", why);
     let (node, keyring) = (&cluster.node, &cluster.keyring);
@@ -64,10 +64,6 @@ pub async fn revoke(Admin { api, cluster, settings, .. }: &Admin, name: &str) ->
     if secret.is_none() && object.is_none() {
         let why = format!("there is no node {name:?}, and no machine has joined under that name");
         return Err(Status::new(StatusCode::NOT_FOUND, "NotFound", why));
-    }
-    let states = key_states(cluster).await;
-    if let Some((server, _)) = states.iter().find(|(_, state)| state.as_ref().is_some_and(|state| !state.revokes)) {
-        return Err(conflict(format!("the server {server} runs a version that ignores revocations: upgrade it first")));
     }
     let add = |keys: &mut ClusterKeys| keys.revoke(name, secret.clone(), clock::timestamp());
     record::change(node, &keyring.cluster_key, add).await.map_err(|error| match error {
@@ -108,7 +104,7 @@ async fn key_states(cluster: &Cluster) -> Vec<(String, Option<KeyState>)> {
     let others = cluster.node.members().into_iter().filter(|member| member.id != cluster.node.id());
     let request = |member: coracle_raft::MemberState| async move {
         let state = peering::state_of(cluster, member.id, &member.address).await.ok();
-        (member.name, state.map(|state| state.keys.unwrap_or_default()))
+        (member.name, state.map(|state| state.keys))
     };
     futures::future::join_all(others.map(request)).await
 }

@@ -18,9 +18,6 @@ use crate::cluster::Cluster;
 use crate::nat::listing::Reach;
 use crate::peering;
 
-/// Stands for the version of a server that reports none.
-const EARLIER_VERSION: &str = "an earlier one";
-
 /// Probes all servers. None is the leader unless a majority confirms it now.
 pub(super) async fn collect(cluster: &Cluster) -> Vec<MemberHealth> {
     let has_majority = cluster.node.confirm_majority().await;
@@ -95,12 +92,12 @@ async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
     };
     let state = state.ok();
     // hyper caches the header, which therefore stands still after the clock was set back.
-    let date = state.as_ref().and_then(|state| state.time).map(|time| time.system.as_second());
+    let date = state.as_ref().map(|state| state.time.system.as_second());
     let date = date.or_else(|| date_of(response.headers()));
     let clock_ahead = date.map(|there| clock_offset(there, sent, Timestamp::now().as_second()));
     let listings = state.iter().flat_map(|state| &state.listings);
     let cannot_reach = listings.filter(|it| it.reach == Reach::Unreachable).map(|it| it.member.id.clone()).collect();
-    let version = state.map(|state| state.version.unwrap_or_else(|| EARLIER_VERSION.to_owned()));
+    let version = state.map(|state| state.version);
     MemberHealth { member, health, clock_ahead, version, cannot_reach }
 }
 

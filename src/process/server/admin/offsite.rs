@@ -153,7 +153,6 @@ pub(super) async fn collect(cluster: &Cluster, members: &[MemberHealth]) -> Vec<
             let id = id.filter(|id| is_reachable && *id != cluster.node.id())?;
             let request = Request::get(PEER_PATH).header("host", "kubernetes").body(Full::default()).ok()?;
             let response = cluster.peers.request(id, member.address.trim_start_matches("https://"), request).await;
-            // Earlier versions respond with 404.
             let response = response.ok().filter(|response| response.status() == StatusCode::OK)?;
             serde_json::from_slice::<Option<OffsiteView>>(response.body()).ok()?
         }

@@ -115,12 +115,12 @@ fn conflict(why: impl Into<String>) -> Status {
 
 async fn check_servers(cluster: &Cluster) -> Result<(), Status> {
     for member in cluster.node.members().into_iter().filter(|member| member.id != cluster.node.id()) {
-        let why = match peering::state_of(cluster, member.id, &member.address).await {
-            Ok(state) if state.keys.as_ref().is_some_and(|keys| keys.decrypts) => continue,
-            Ok(_) => "runs a version that cannot read encrypted Secrets: upgrade it first",
-            Err(_) => "is not reachable: start it, or remove it with `coracle member remove`",
-        };
-        return Err(conflict(format!("the server {} {why}", member.name)));
+        if peering::state_of(cluster, member.id, &member.address).await.is_err() {
+            return Err(conflict(format!(
+                "the server {} is not reachable: start it, or remove it with `coracle member remove`",
+                member.name
+            )));
+        }
     }
     Ok(())
 }

@@ -107,7 +107,7 @@ pub(crate) fn join_obstacle(cluster: &Cluster) -> Option<String> {
     }
     let may_have_path = |id: u64| cluster.peers.paths.get(id).offer != OfferState::Failed || has_path(cluster, id);
     let names = lacking(&cluster.peers.referrals.current(), Reach::Callback, &may_have_path);
-    let remedy = "forward the API port to one of them, and set its --node-external-ip; a server with an earlier version needs an upgrade";
+    let remedy = "forward the API port to one of them, and set its --node-external-ip";
     (!names.is_empty()).then(|| format!("this server and {} cannot reach each other; {remedy}", names.join(", ")))
 }
 

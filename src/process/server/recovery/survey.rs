@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_raft::id_text::to_text;
-use http::{Request, StatusCode};
+use http::Request;
 use http_body_util::Full;
 use serde::{Deserialize, Serialize};
 
@@ -18,16 +18,16 @@ use super::rivals;
 use crate::cluster::{Cluster, Member, remembered};
 use crate::keys::Keyring;
 use crate::peers::{Destination, Peers};
-use crate::{peering, settings};
+use crate::settings;
 
 /// Where servers request each other's [`Lineage`].
 pub(crate) const PEER_PATH: &str = "/coracle/v1/peer/lineage";
-/// With this query the response does not wait for a leader. Earlier versions ignore it.
+/// With this query the response does not wait for a leader.
 const UNCONFIRMED: &str = "unconfirmed";
-/// With this query the caller waits up to [`MAX_SLACK`] longer for a slow majority. Earlier versions ignore it.
+/// With this query the caller waits up to [`MAX_SLACK`] longer for a slow majority.
 const WITH_SLACK: &str = "slack";
 const MAX_SLACK: Duration = Duration::from_secs(20);
-/// Servers of earlier releases wait 3 s for the response.
+/// It is shorter than the time for which a caller without slack waits.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
 /// For this many seconds, the same snapshot on another server is taken for a repetition.
 const REPETITION_WINDOW: u64 = 24 * 60 * 60;
@@ -43,14 +43,12 @@ pub(crate) struct Lineage {
     pub is_active: bool,
     pub order: Option<Order>,
     pub revision: u64,
-    /// Earlier versions report neither this nor the following fields.
     pub incarnation: Option<u64>,
     pub last_write: Option<LastWrite>,
     /// Only the server that was reset reports it.
     pub reset_age: Option<Duration>,
     pub dispute: Option<Dispute>,
     /// The IDs of the running members that a command may be unable to dial, because NAT is in the way.
-    #[serde(default)]
     pub behind_nat: Vec<String>,
 }
 
@@ -130,28 +128,9 @@ pub(super) async fn unconfirmed(peers: &Peers, to: Destination) -> Option<Lineag
 }
 
 async fn request(peers: &Peers, to: Destination, target: &str, wait: Duration) -> Option<Lineage> {
-    let get = |path: &str| Request::get(path).header("host", "kubernetes").body(Full::default()).ok();
-    let response = peers.request_waiting(wait, to, get(target)?).await.ok()?;
-    if response.status() != StatusCode::NOT_FOUND {
-        return serde_json::from_slice(response.body()).ok();
-    }
-    // An earlier version.
-    let response = peers.request_waiting(Duration::ZERO, to, get(peering::STATE)?).await.ok()?;
-    let state: peering::State = serde_json::from_slice(response.body()).ok()?;
-    let (voters, is_active) = (state.members.into_iter().map(|(member, _)| member).collect(), state.leader.is_some());
-    Some(Lineage {
-        server: state.member,
-        voters,
-        learners: Vec::new(),
-        is_active,
-        order: None,
-        revision: 0,
-        incarnation: None,
-        last_write: None,
-        reset_age: None,
-        dispute: None,
-        behind_nat: Vec::new(),
-    })
+    let request = Request::get(target).header("host", "kubernetes").body(Full::default()).ok()?;
+    let response = peers.request_waiting(wait, to, request).await.ok()?;
+    serde_json::from_slice(response.body()).ok()
 }
 
 pub(crate) fn addresses(members: &[Member]) -> Vec<SocketAddr> {

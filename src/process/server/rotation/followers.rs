@@ -78,7 +78,7 @@ pub async fn servers(cluster: &Cluster, keys: &ClusterKeys, revision: u64) -> Ve
         let progress = match member.id == cluster.node.id() {
             true => judge(cluster.keyring.state()),
             false => match peering::state_of(cluster, member.id, &member.address).await {
-                Ok(state) => state.keys.map_or(Progress::Behind, judge),
+                Ok(state) => judge(state.keys),
                 Err(_) => Progress::Away,
             },
         };

@@ -60,15 +60,15 @@ pub struct Request {
 /// Begins a rotation, or lets the one that is under way end early.
 ///
 /// # Errors
-/// 409 when one is under way, when one is to end early while a server is away, or when a server is too old; 503 without a leader.
+/// 409 when one is under way, or when one is to end early while a server is away; 503 without a leader.
 pub async fn begin(admin: &Admin, request: &Request) -> Result<(), Status> {
     let conflict = |why: String| Status::new(StatusCode::CONFLICT, "Conflict", why);
     let keyring = &admin.cluster.keyring;
     let default = if request.now { TRUST_OLD_FOR_EARLY } else { TRUST_OLD_FOR };
     let trust_old_for = request.trust_old_for.map_or(default, Duration::from_secs);
-    let keys = keyring.keys.current();
-    let servers = followers::servers(&admin.cluster, &keys, 0).await;
-    if let Some(why) = obstacle(request.now, keys.rotation.is_some(), &servers) {
+    if request.now
+        && let Some(why) = obstacle(&followers::servers(&admin.cluster, &keyring.keys.current(), 0).await)
+    {
         return Err(conflict(why));
     }
     let now = clock::timestamp();
@@ -100,23 +100,15 @@ pub async fn begin(admin: &Admin, request: &Request) -> Result<(), Status> {
     Ok(())
 }
 
-/// Why a rotation cannot begin, or not end early, with these servers. Their progress is that with revision 0 of the record: outside
-/// of a rotation only a server is behind whose version cannot follow one.
-fn obstacle(early: bool, rotating: bool, servers: &[Follower]) -> Option<String> {
-    let those = |progress: Progress| {
-        let names = servers.iter().filter(|one| one.progress == progress).map(|one| one.name.as_str());
-        names.collect::<Vec<&str>>().join(", ")
-    };
-    let (away, outdated) = (those(Progress::Away), those(Progress::Behind));
-    if early && !away.is_empty() {
-        return Some(format!(
+/// Why a rotation cannot end early with these servers.
+fn obstacle(servers: &[Follower]) -> Option<String> {
+    let away = servers.iter().filter(|one| one.progress == Progress::Away);
+    let away = away.map(|one| one.name.as_str()).collect::<Vec<_>>().join(", ");
+    (!away.is_empty()).then(|| {
+        format!(
             "unreachable: {away}. Remove a stolen or lost server first with `coracle member remove NAME`, otherwise \
              it receives the new keys; start any server that you still control"
-        ));
-    }
-    let hinders = !rotating && !outdated.is_empty();
-    hinders.then(|| {
-        format!("running an earlier version that cannot load new keys: {outdated}. Upgrade every server first")
+        )
     })
 }
 
@@ -248,13 +240,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_server_must_be_able_to_follow() {
+    fn an_early_end_needs_every_server() {
         let server = |name: &str, progress| Follower { kind: Kind::Server, name: name.into(), progress };
         let servers = [server("s1", Progress::Followed), server("s2", Progress::Behind), server("s3", Progress::Away)];
-        assert!(obstacle(false, false, &servers).unwrap().contains("load new keys: s2. Upgrade"));
-        assert!(obstacle(true, false, &servers).unwrap().starts_with("unreachable: s3."));
-        assert_eq!(obstacle(false, true, &servers), None, "it is still taking them over");
-        assert_eq!(obstacle(false, false, &[server("s1", Progress::Followed), server("s3", Progress::Away)]), None);
+        assert!(obstacle(&servers).unwrap().starts_with("unreachable: s3."));
+        assert_eq!(obstacle(&servers[..2]), None, "s2 is still taking the keys over");
     }
 
     #[test]
