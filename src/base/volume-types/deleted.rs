@@ -2,7 +2,7 @@
 //!
 //! | request to [`PATH`] | effect |
 //! | --- | --- |
-//! | `GET` | returns a list of [`DeletedVolume`]; an earlier release responds with 405 |
+//! | `GET` | returns a list of [`DeletedVolume`] |
 //! | `POST ?id=` | gives the data the folder [`volume_name`], where nothing purges it, and returns that path |
 //! | `PUT ?id=` | forgets such data, once a PersistentVolume refers to it |
 //! | `DELETE ?id=` | purges the data |
@@ -50,14 +50,13 @@ pub struct DeletedVolume {
 }
 
 /// The response to the removal of a volume's folder.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
-    #[serde(default)]
     pub fate: Fate,
 }
 
 /// What has become of the data.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Fate {
     Kept,
@@ -67,10 +66,6 @@ pub enum Fate {
     DiskFull,
     /// The folder is on another file system than its base.
     Unmovable,
-    /// An earlier release keeps nothing.
-    #[default]
-    #[serde(other)]
-    Unsupported,
 }
 
 /// The PersistentVolume, and its folder, for data that is brought back. There is one name, so two claims cannot both get the data.

@@ -54,7 +54,7 @@ pub enum Action {
     /// Returns [`Reply::Surveyed`].
     Survey { places: Vec<Place> },
     /// Fills the folders with one consistent copy of their places. Returns [`Reply::Staged`].
-    /// Large parts that have not changed for `resting_seconds` may be mounted instead, which earlier releases never do.
+    /// Large parts that have not changed for `resting_seconds` may be mounted instead.
     Stage { namespace: String, claims: Vec<String>, hooks: Hooks, resting_seconds: Option<i64> },
     /// Returns [`Reply::Verified`]. Only a node that has made a partial copy knows it.
     Verify,
@@ -119,8 +119,7 @@ pub struct Survey {
     pub bytes: u64,
     /// Their length beyond that.
     pub holes: u64,
-    /// The length of the regular files, as restic counts it. Earlier releases report none.
-    #[serde(default)]
+    /// The length of the regular files, as restic counts it.
     pub length: u64,
     /// Differs after any change of the folder; `None` where a change could leave no trace.
     pub fingerprint: Option<String>,
@@ -160,7 +159,7 @@ pub enum Reply {
     Found {
         path: String,
         inode: Option<u64>,
-        /// What is free on its disk. Earlier releases, and some file systems, do not report it.
+        /// What is free on its disk. Some file systems do not report it.
         free_bytes: Option<u64>,
     },
     /// The failures of hooks that are not required.

@@ -68,8 +68,6 @@ pub(crate) struct Stored {
     pub node: String,
     /// Its group is small and has no hooks.
     pub is_quick: bool,
-    /// It is consistent, but only an empty snapshot confirms that.
-    pub lacks_tag: bool,
     /// What kept it from being consistent.
     pub flaw: Option<(volume::Outcome, String)>,
     source: Source,
@@ -148,7 +146,7 @@ impl Run {
             let state = own.map_or(volume::Outcome::Failed, |backup| backup.state);
             let mut status = BackupStatus { outcome: Some(state), message, ..volume.status() };
             status.failures = match &result {
-                Ok(stored) if !stored.was_crowded => u32::from(stored.lacks_tag),
+                Ok(stored) if !stored.was_crowded => 0,
                 _ => volume.status().failures_in_a_row().saturating_add(1),
             };
             status.is_quick = result.as_ref().is_ok_and(|stored| stored.is_quick);
@@ -544,7 +542,6 @@ impl<'a> Attempt<'a> {
             backups,
             node: self.node.clone(),
             is_quick: false,
-            lacks_tag: false,
             flaw,
             source,
             has_surveyed_length: exit.messages().any(|message| message.total_bytes_processed == Some(length)),

@@ -127,11 +127,10 @@ impl<'a> Batch<'a> {
         let offer = run.cluster.turns.offer(&ids);
         let tagged = run.attempts(&|| run.tag(&node, &ids).boxed()).await;
         drop(offer);
-        for Waiting { claims, mut stored, reservation, .. } in std::mem::take(&mut self.waiting) {
+        for Waiting { claims, stored, reservation, .. } in std::mem::take(&mut self.waiting) {
             let result = match &tagged {
                 Ok(new_ids) => stored.with_new_id(new_ids),
                 Err(Failure::Refused(Refusal::Locked { .. } | Refusal::TooManyLocks(_))) => {
-                    stored.lacks_tag = true;
                     let confirmed = run.attempts(&|| run.confirm_beside(&stored).boxed()).await;
                     confirmed.map(|()| stored)
                 }
@@ -213,7 +212,7 @@ impl Run {
     /// A tag needs the repository for itself. While others use it, an empty snapshot confirms the backups instead.
     async fn confirm_beside(&self, Stored { backups, node, .. }: &Stored) -> Outcome {
         let Some(Backup { id, time, claim, .. }) = backups.first() else { return Ok(()) };
-        // Earlier releases need the tag, which the maintenance now tries to add every hour.
+        // The maintenance now tries every hour to replace the confirmation with the tag.
         self.cluster.update_state(&|state| state.postponed = state.postponed.or(Some(*time))).await?;
         // With the same host and paths, every filter that lists the backups lists it too. One more path keeps it from
         // displacing them in `--latest`, and an earlier time from being restic's `latest`.

@@ -40,8 +40,6 @@ pub(crate) enum Failure {
     /// A pod still has the folder mounted.
     #[error("{0}")]
     InUse(String),
-    #[error("node {0} runs an earlier release: upgrade it")]
-    OldNode(String),
     /// Its first line quotes nothing of the pod.
     #[error("{0}")]
     Hook(String),

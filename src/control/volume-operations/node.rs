@@ -45,8 +45,6 @@ impl Cluster {
     pub async fn send(&self, node: &str, target: &str, body: Bytes) -> Outcome<Bytes> {
         let path = format!("{}/proxy/coracle/local-path/{target}", NODES.object("", node));
         self.api.client().send(Method::POST, &path, JSON, body).await.map_err(|error| match error.code() {
-            // An earlier release takes the path for the name of a folder.
-            Some(500) if target == WORK => Failure::OldNode(node.to_owned()),
             Some(404) => Failure::Refused(Refusal::NoNode(node.to_owned())),
             _ => Failure::Interrupted(format!("node {node} does not respond: {error}")),
         })
@@ -81,7 +79,7 @@ impl Cluster {
         self.call(node, "", Action::Inspect { place }).await.and_then(found)
     }
 
-    /// Fails if the node lacks the repository's directory. Returns its free bytes, which a bucket or an earlier release lacks.
+    /// Fails if the node lacks the repository's directory. Returns its free bytes, which a bucket lacks.
     pub async fn inspect_repository(&self, location: &str, node: &str) -> Outcome<Option<u64>> {
         let Some((base, folder)) = location.rsplit_once('/').filter(|(base, _)| base.starts_with('/')) else {
             return Ok(None);
@@ -93,12 +91,11 @@ impl Cluster {
         Ok(found.free_bytes)
     }
 
-    /// The data of deleted volumes that the node keeps. An earlier release keeps none.
+    /// The data of deleted volumes that the node keeps.
     pub async fn deleted_volumes(&self, node: &str) -> Outcome<Vec<DeletedVolume>> {
         let path = format!("{}/proxy/coracle/local-path/{}", NODES.object("", node), deleted::PATH);
         match tokio::time::timeout(QUICK_TIMEOUT, self.api.get_path(&path)).await {
             Ok(Ok(body)) => Ok(coracle_apimachinery::json::from_slice(&body)?),
-            Ok(Err(error)) if error.code() == Some(405) => Ok(Vec::new()),
             Ok(Err(error)) => Err(error.into()),
             Err(_) => Err(Failure::Interrupted(format!("node {node} does not respond"))),
         }
@@ -137,7 +134,7 @@ impl Cluster {
                 return Ok(node.to_owned());
             }
         }
-        Err(Failure::Interrupted("no node of this release is ready to run restic".to_owned()))
+        Err(Failure::Interrupted("no node is ready to run restic".to_owned()))
     }
 }
 

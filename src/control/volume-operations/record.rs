@@ -19,12 +19,10 @@ pub const STATE: &str = "state";
 pub const GRANTS: &str = "grants";
 /// The key of a [`Status`], and of the [`State`].
 pub(crate) const STATUS: &str = "status";
-/// The key with the location of a repository that needs a repair. Earlier releases drop what they do not know from [`STATUS`].
-const NEEDS_REPAIR: &str = "needs-repair";
-/// It differs from the field manager of earlier releases, whose writes therefore keep [`NEEDS_REPAIR`].
+/// The field manager of the ConfigMaps with a [`STATUS`].
 pub(crate) const STATE_MANAGER: &str = "coracle-volumes";
 const ORDER: &str = "order";
-/// The key of an order that earlier releases would misread. They ignore its ConfigMap, so it waits for another leader.
+/// The key under which earlier releases stored some orders.
 const ORDER_V2: &str = "order.v2";
 
 /// A claim.
@@ -295,22 +293,11 @@ impl Order {
         self.claims().iter().all(|claim| claim.namespace == first).then_some(first)
     }
 
-    fn key(&self) -> &'static str {
-        match self {
-            // An earlier release would replace the volumes of every silent node.
-            Self::Recover { is_new_machine: true, .. } => ORDER_V2,
-            // An earlier release would ignore the flags, and report success.
-            Self::Maintain(order) if order.reads_all || order.discards_damaged => ORDER_V2,
-            _ => ORDER,
-        }
-    }
-
     /// The ConfigMap of a new operation. Without a name, the API generates one.
     pub fn config_map(&self, name: Option<&str>) -> Value {
         let prefix = format!("{}-", self.kind());
         let metadata = json!({"name": name, "generateName": prefix, "labels": {LABEL: self.kind()}});
-        let key = self.key();
-        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {key: json!(self).to_string()}})
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {ORDER: json!(self).to_string()}})
     }
 }
 
@@ -345,15 +332,12 @@ impl Operation {
 
 impl State {
     pub fn of(map: &ConfigMap) -> Self {
-        let mut state: Self = decode(map, STATUS).unwrap_or_default();
-        state.needs_repair |= decode::<String>(map, NEEDS_REPAIR).is_some_and(|location| location == state.location);
-        state
+        decode(map, STATUS).unwrap_or_default()
     }
 
     /// The fields of its ConfigMap.
     pub(crate) fn fields(&self) -> Value {
-        let damaged = self.needs_repair.then_some(&self.location);
-        json!({"data": {STATUS: json!(self).to_string(), NEEDS_REPAIR: json!(damaged).to_string()}})
+        json!({"data": {STATUS: json!(self).to_string()}})
     }
 
     /// Why the backups that the volumes show may not be restorable.
@@ -383,29 +367,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn earlier_releases_see_only_the_orders_that_they_understand() {
-        let recover = |is_new_machine| Order::Recover { is_new_machine, wait_seconds: 120, gives_up_nodes: false };
-        let check = Maintenance { must_check: true, ..Maintenance::default() };
-        for (order, is_seen) in [
-            (recover(false), true),
-            (recover(true), false),
-            (Order::Maintain(check), true),
-            (Order::Maintain(Maintenance { reads_all: true, ..check }), false),
-            (Order::Maintain(Maintenance { discards_damaged: true, ..check }), false),
-        ] {
-            let mut map = order.config_map(Some("name"));
-            assert_eq!(map["data"]["order"].is_string(), is_seen, "{order:?}");
-            map["metadata"]["uid"] = json!("uid");
+    fn an_order_is_read_from_both_keys() {
+        let order = Order::Maintain(Maintenance { reads_all: true, ..Maintenance::default() });
+        let mut written = order.config_map(Some("name"));
+        written["metadata"]["uid"] = json!("uid");
+        let mut stored = written.clone();
+        stored["data"] = json!({"order.v2": written["data"]["order"]});
+        for map in [written, stored] {
             assert_eq!(Operation::of(&serde_json::from_value(map).unwrap()).unwrap().order, order);
-        }
-    }
-
-    #[test]
-    fn the_need_for_a_repair_outlasts_the_writes_of_an_earlier_release() {
-        for (needs_repair, location, expected) in [(true, "/a", true), (true, "/b", false), (false, "/a", false)] {
-            let mut map = State { location: "/a".into(), needs_repair, ..State::default() }.fields();
-            map["data"][STATUS] = json!({"location": location}).to_string().into();
-            assert_eq!(State::of(&serde_json::from_value(map).unwrap()).needs_repair, expected);
         }
     }
 }

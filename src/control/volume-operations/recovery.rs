@@ -260,7 +260,6 @@ impl Run {
         let is_present = match cluster.inspect(&own, volume.place()).await {
             Ok(found) if found.exists => return Ok(()),
             Ok(_) => true,
-            Err(Failure::OldNode(_)) => return Ok(()),
             Err(failure) if census.present.contains(&own) && cluster.has_node(&own) => return Err(failure),
             Err(_) => false,
         };
@@ -348,9 +347,9 @@ impl Run {
                 Err(ReconcileError::NotYet(_)) => continue,
                 site => site?.base,
             };
-            match cluster.inspect(node, Place { base: base.clone(), folder: volume.site.folder.clone() }).await {
-                Err(Failure::OldNode(_)) => {}
-                inspected => found.extend(inspected?.exists.then_some((node, base))),
+            let place = Place { base: base.clone(), folder: volume.site.folder.clone() };
+            if cluster.inspect(node, place).await?.exists {
+                found.push((node, base));
             }
         }
         let is_outdated = |copy: &FormerCopy| {

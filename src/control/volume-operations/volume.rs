@@ -68,8 +68,7 @@ pub struct BackupStatus {
     pub outcome: Option<Outcome>,
     /// Why it is not consistent.
     pub message: String,
-    /// The failures in a row. It is also 1 after a consistent backup without its tag: earlier releases pass over that backup,
-    /// and this makes them repeat it.
+    /// The failures in a row. Earlier releases stored 1 after some consistent backups too.
     pub failures: u32,
     /// The latest that has not failed.
     pub stored: Option<Timestamp>,

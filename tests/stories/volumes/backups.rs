@@ -269,7 +269,7 @@ fn failures_are_findings_and_the_repository_maintains_itself() {
     std::fs::remove_file(folder.join("file")).unwrap();
     assert!(site.volume("backup").contains("is empty"));
     let status = site.kubectl(r"get pv -ojsonpath={.items[0].metadata.annotations.coracle\.io/backup-status}");
-    assert!(status.contains(r#""failures":1"#), "an earlier release would not repeat it: {status}");
+    assert!(status.contains(r#""failures":0"#), "a confirmation is as good as the tag: {status}");
     assert_eq!(site.json("ls data")[2]["state"], "empty");
     assert_eq!(site.json("ls --backups")[0]["state"], "empty");
     assert!(site.volume("check").contains("Nothing is pruned now: the repository is locked by root"));

@@ -131,7 +131,7 @@ impl Provisioner {
         Ok(Some(Source::new(clone, key, &claim, volume.as_ref())?))
     }
 
-    /// Starts, continues or commits the copy. Nodes of earlier releases refuse the name `clone`.
+    /// Starts, continues or commits the copy.
     pub(super) async fn copy(
         &self,
         clone: &PersistentVolumeClaim,

@@ -77,7 +77,6 @@ pub(super) fn loss(fate: Fate) -> Option<&'static str> {
         Fate::Kept | Fate::NotRequested | Fate::NoData => None,
         Fate::DiskFull => Some("its disk is full"),
         Fate::Unmovable => Some("its directory is on another file system than the configured path"),
-        Fate::Unsupported => Some("its node runs an earlier release"),
     }
 }
 
@@ -187,7 +186,6 @@ pub fn carried(mut all: BTreeMap<String, String>) -> BTreeMap<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use coracle_volume_types::deleted::Removal;
 
     use super::*;
 
@@ -211,12 +209,6 @@ mod tests {
     fn the_new_claim_keeps_its_backup_schedule() {
         let own = BTreeMap::from([("coracle.io/backup-schedule".to_owned(), "0 * * * *".to_owned())]);
         assert_eq!(carried(own.clone()), own);
-    }
-
-    #[test]
-    fn the_response_of_an_earlier_release_is_a_loss() {
-        let removal: Removal = serde_json::from_str("{}").unwrap();
-        assert_eq!(loss(removal.fate), Some("its node runs an earlier release"));
     }
 
     #[tokio::test]
