@@ -24,7 +24,7 @@ use crate::entry::{RaftVote, TypeConfig, from_raft_vote};
 use crate::node::Engine;
 use crate::peers::{Peers, wire};
 
-/// The request for a member's [`Report`]. Members that do not know it respond with 404, and count as silent.
+/// The request for a member's [`Report`].
 pub(crate) const POLL_PATH: &str = "/raft/suspicion";
 /// Bounds the delay that an unreachable voter causes.
 const POLL_TIMEOUT: Duration = Duration::from_millis(200);

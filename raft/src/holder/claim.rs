@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use coracle_apimachinery::ordering::Gather;
 use futures::future::join_all;
-use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 
 use super::gate::Summary;
@@ -111,8 +110,7 @@ struct Round {
     own: Holder,
     /// The newest one.
     roster: Roster,
-    /// None stands for a release without holders, which accepts every machine.
-    responses: Vec<(Peer, Option<Response>)>,
+    responses: Vec<(Peer, Response)>,
     /// The address of a running holder of this member.
     original: Option<String>,
     superseded: bool,
@@ -158,12 +156,11 @@ impl Round {
                     }
                     peers.holders.merge(target.id, &response.summary.records);
                     peers.suggest(target.id, &target.address);
-                    self.responses.push((target, Some(response)));
+                    self.responses.push((target, response));
                 }
                 Err(CallError::Refused { status, .. }) => match status {
-                    SUPERSEDED | StatusCode::PRECONDITION_REQUIRED if is_own => self.original = Some(target.address),
+                    SUPERSEDED if is_own => self.original = Some(target.address),
                     SUPERSEDED => self.superseded = true,
-                    StatusCode::PRECONDITION_REQUIRED => self.responses.push((target, None)),
                     _ => tracing::debug!(peer = target.id, %status, "a claim was refused"),
                 },
                 _ => {}
@@ -172,7 +169,7 @@ impl Round {
     }
 
     fn details(&self) -> impl Iterator<Item = &Response> {
-        self.responses.iter().filter_map(|(_, response)| response.as_ref())
+        self.responses.iter().map(|(_, response)| response)
     }
 
     /// What the members remember of this one.
@@ -189,7 +186,7 @@ impl Round {
         let has_moved = |id| self.details().any(|it| it.holder.peer.id == id && it.holder.new_hardware);
         let trusts_all = needed == Needed::Quorum || self.roster.other_voters(own).all(|voter| has_moved(voter.id));
         let counts = |it: &Response| trusts_all || !it.holder.new_hardware || it.holder.state == HolderState::Active;
-        let witnesses = self.responses.iter().filter(|(_, response)| response.as_ref().is_none_or(counts));
+        let witnesses = self.responses.iter().filter(|(_, response)| counts(response));
         let witnesses: BTreeSet<u64> = witnesses.map(|(peer, _)| peer.id).gather();
         let term = self.details().map(|it| it.summary.extent.term).max();
         let has_leader = self.details().any(|it| it.summary.leads && Some(it.summary.extent.term) == term);

@@ -255,12 +255,11 @@ impl Holders {
         }
     }
 
-    /// Checks both ends of a connection. Releases without holders send no summary.
-    pub fn check_peer(&self, peer: u64, summary: Option<&Summary>) -> Result<(), Fenced> {
+    /// Checks both ends of a connection.
+    pub fn check_peer(&self, peer: u64, summary: &Summary) -> Result<(), Fenced> {
         if !self.is_active() {
             return Err(Fenced::Inactive);
         }
-        let Some(summary) = summary else { return Ok(()) };
         self.check_own(summary)?;
         self.merge(peer, &summary.records);
         let tenure = |records: &BTreeMap<u64, Record>| records.get(&peer).map(|record| record.tenure);

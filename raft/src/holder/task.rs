@@ -11,7 +11,7 @@ use super::gate::Summary;
 use super::{HolderState, claim};
 use crate::peers::Peers;
 
-/// Carries a [`Summary`]. Releases without holders respond with 404.
+/// Carries a [`Summary`].
 pub(crate) const SUMMARY_PATH: &str = "/holder/summary";
 const INTERVAL: Duration = Duration::from_secs(1);
 const REFUSED_INTERVAL: Duration = Duration::from_secs(3);

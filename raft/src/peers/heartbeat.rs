@@ -14,7 +14,6 @@ use crate::log::WeakLog;
 use crate::node::Engine;
 use crate::wal::Wal;
 
-/// Earlier releases ignore the query, and treat the heartbeat like any other append.
 pub(super) const PATH: &str = "/raft/append?heartbeat";
 /// The engine has this long to respond before the log is consulted, and again after each time.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);

@@ -28,23 +28,16 @@ pub(super) fn response() -> Body {
 
 /// Requests the signs of life at once, so that the request precedes all data. The future ends when the connection has failed.
 pub(super) fn watch(mut requests: Http2Sender, peers: Weak<Peers>, peer: u64) -> impl Future<Output = ()> + Send {
-    let mut send = move || {
-        let request = Request::post(format!("http://peer{PATH}")).body(Body::full(Bytes::new())).ok()?;
-        Some(requests.send_request(request))
-    };
-    let mut request = send();
+    let request = Request::post(format!("http://peer{PATH}")).body(Body::full(Bytes::new()));
+    let sent = request.map(|request| requests.send_request(request));
     async move {
         let received = Mutex::new(Instant::now());
         let receive = async {
-            while let Some(sent) = request.take() {
-                let Ok(mut response) = sent.await else { return };
-                loop {
-                    *received.lock() = Instant::now();
-                    let Some(Ok(_)) = response.body_mut().frame().await else { break };
-                }
-                // An earlier release responds with 404, which is a sign of life too.
-                tokio::time::sleep(INTERVAL).await;
-                request = send();
+            let Ok(sent) = sent else { return };
+            let Ok(mut response) = sent.await else { return };
+            loop {
+                *received.lock() = Instant::now();
+                let Some(Ok(_)) = response.body_mut().frame().await else { return };
             }
         };
         let silence = async {

@@ -21,7 +21,7 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct Latency {
     /// The shortest of the latest round trips.
     pub round_trip: Duration,
-    /// How long a write of its log takes, by its own report. Earlier releases report nothing, which counts as zero.
+    /// How long a write of its log takes, by its own report.
     pub disk: Duration,
 }
 

@@ -201,9 +201,8 @@ async fn greet(peer: u64, peers: &Peers, stream: Io) -> Result<Connection, CallE
         return Err(CallError::Refused { status: refused.status, text: refused.text });
     }
     let body = read_all(response.into_body()).await.map_err(|e| not_sent(&e))?;
-    let summary = (!body.is_empty()).then(|| serde_json::from_slice::<Summary>(&body));
-    let summary = summary.transpose().map_err(|e| not_sent(&e))?;
-    peers.holders.check_peer(peer, summary.as_ref()).map_err(|e| not_sent(&e))?;
+    let summary: Summary = serde_json::from_slice(&body).map_err(|e| not_sent(&e))?;
+    peers.holders.check_peer(peer, &summary).map_err(|e| not_sent(&e))?;
     peers.holders.note_connection();
     peers.record_contact(peer);
     Ok(connection)

@@ -150,8 +150,8 @@ pub(crate) struct Hello {
     pub to: u64,
     /// Where the caller is reached now.
     pub address: String,
-    /// None from a release without holders. The response is the summary of the other end.
-    pub summary: Option<Summary>,
+    /// The response is the summary of the other end.
+    pub summary: Summary,
 }
 
 /// A refusal as it is sent.
@@ -329,7 +329,7 @@ impl Peers {
     }
 
     fn hello_to(&self, id: u64, cluster: Option<u64>) -> Vec<u8> {
-        let summary = Some(self.holders.summary());
+        let summary = self.holders.summary();
         let hello = Hello { cluster, to: id, address: self.own.borrow().address.clone(), summary };
         serde_json::to_vec(&hello).unwrap_or_default()
     }

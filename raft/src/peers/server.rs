@@ -189,9 +189,9 @@ impl Serving {
             }
         }
         let holders = &self.peers.holders;
-        let summary = hello.summary.map(|summary| summary.unverified(peer));
+        let summary = hello.summary.unverified(peer);
         // The first check may begin an epoch. The second one holds for the epoch that is read between them.
-        let check = || holders.check_peer(peer, summary.as_ref());
+        let check = || holders.check_peer(peer, &summary);
         match check().map(|()| holders.epoch()).and_then(|epoch| check().map(|()| epoch)) {
             Ok(epoch) => {
                 self.peers.announce(peer, &hello.address);
@@ -285,7 +285,7 @@ impl Serving {
             }
             holder::task::SUMMARY_PATH => {
                 let summary: Summary = serde_json::from_slice(&body).map_err(|e| malformed(e.into()))?;
-                self.peers.holders.check_peer(peer, Some(&summary)).map_err(unavailable)?;
+                self.peers.holders.check_peer(peer, &summary).map_err(unavailable)?;
                 Bytes::new()
             }
             "/peers" => {

@@ -19,7 +19,6 @@ use std::time::Duration;
 use coracle_apimachinery::error_chain::explain;
 use coracle_store::{Pinned, StoreError};
 use futures::future::join_all;
-use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
@@ -29,7 +28,6 @@ pub(crate) use self::markers::Markers;
 use crate::applied::Applied;
 use crate::id_text::to_text;
 use crate::peers::Peers;
-use crate::peers::link::CallError;
 use crate::{MemberState, Node, ProposeError};
 
 /// The peer RPC.
@@ -97,9 +95,6 @@ impl StateHashes {
         let body = serde_json::to_vec(request).unwrap_or_default();
         match tokio::time::timeout(timeout, self.peers.call(id, PATH, body.into())).await {
             Ok(Ok(body)) => serde_json::from_slice(&body).unwrap_or_else(unavailable),
-            Ok(Err(CallError::Refused { status: StatusCode::NOT_FOUND, .. })) => {
-                unavailable("its version does not hash its state")
-            }
             Ok(Err(error)) => unavailable(error),
             Err(_) => unavailable("the request timed out"),
         }
