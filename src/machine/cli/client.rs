@@ -156,15 +156,12 @@ impl Client {
         Client { address, timeout, ..self.without_waiting() }
     }
 
-    /// The time by which the server checks credentials. One of an earlier release uses the system clock.
+    /// The time by which the server checks credentials.
     ///
     /// # Errors
     /// As [`Client::call`].
     pub fn time(&self) -> anyhow::Result<jiff::Timestamp> {
-        match self.call(Method::GET, &format!("{}time", coracle_server::admin::PREFIX), &()) {
-            Err(error) if matches!(error.downcast_ref(), Some(Refused { code: 404, .. })) => Ok(jiff::Timestamp::now()),
-            time => time,
-        }
+        self.call(Method::GET, &format!("{}time", coracle_server::admin::PREFIX), &())
     }
 
     /// Hash of the CA as tokens carry it.
@@ -289,17 +286,6 @@ pub fn require_access(data_dir: &Path) -> anyhow::Result<()> {
         bail!("this user may not read the data directory {}: run the command with sudo", data_dir.display());
     }
     Ok(())
-}
-
-/// Fails unless no server runs in the folder.
-///
-/// # Errors
-/// One does.
-pub fn require_stopped(data_dir: &Path) -> anyhow::Result<()> {
-    match DataDirLock::holder(data_dir) {
-        Some(pid) => bail!("the server with pid {pid} is running in {}; stop it first", data_dir.display()),
-        None => Ok(()),
-    }
 }
 
 /// Prints one line, [escaped](terminal::escape); whoever reads no further (`| head`) is no fault.

@@ -32,7 +32,7 @@ use coracle_server::kubeconfigs::{Credential, IssueRequest, Issued, RevokeReques
 use http::Method;
 
 use self::merge::{Before, Destination, Merged, Target};
-use super::client::{Client, Instance, Output, Refused, age, print_line, print_table};
+use super::client::{Client, Instance, Output, age, print_line, print_table};
 use super::terminal::{escape, print_json, shell_word};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(90 * 86_400);
@@ -109,12 +109,7 @@ pub fn run(args: KubeconfigArgs) -> anyhow::Result<ExitCode> {
             revoke(&client, &RevokeRequest { ids, user })
         }
     };
-    result.map(|()| ExitCode::SUCCESS).map_err(|error| match error.downcast_ref::<Refused>() {
-        Some(Refused { code: 404, message }) if !message.contains("kubeconfig") => {
-            anyhow!("the running server is too old for `coracle kubeconfig`: upgrade or restart it")
-        }
-        _ => error,
-    })
+    result.map(|()| ExitCode::SUCCESS)
 }
 
 /// With these values of `--merge`, the credential would land in the working directory, where nobody expects it.

@@ -2,14 +2,13 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use coracle_apimachinery::names;
 use coracle_server::admin::PREFIX;
 use coracle_server::revocation::Revoked;
 use http::Method;
-use serde_json::Value;
 
-use super::client::{Client, Instance, Refused, print_line};
+use super::client::{Client, Instance, print_line};
 
 /// Runs the command.
 pub fn run(instance: &Instance, name: &str) -> anyhow::Result<ExitCode> {
@@ -35,14 +34,7 @@ pub fn run(instance: &Instance, name: &str) -> anyhow::Result<ExitCode> {
     for step in &revoked.incomplete {
         print_line(format_args!("Not complete: {step}. The command can be repeated."));
     }
-    // A server of an earlier version leaves this to the command.
-    match client.call::<Value>(Method::DELETE, &format!("/api/v1/nodes/{name}"), &()) {
-        Err(error) if error.downcast_ref::<Refused>().is_none_or(|refused| refused.code != 404) => {
-            Err(error).with_context(|| format!("the Node was not deleted (kubectl delete node {name})"))
-        }
-        _ if revoked.incomplete.is_empty() => Ok(ExitCode::SUCCESS),
-        _ => Ok(ExitCode::FAILURE),
-    }
+    Ok(if revoked.incomplete.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Names the servers that have not confirmed a revocation.

@@ -19,7 +19,7 @@ use coracle_server::admin::{PREFIX, SnapshotRequest};
 use http::Method;
 use serde::de::DeserializeOwned;
 
-use super::client::{Client, Instance, Output, Refused, print_line, print_table};
+use super::client::{Client, Instance, Output, print_line, print_table};
 use super::s3::{self, S3Args};
 use super::terminal;
 
@@ -165,13 +165,7 @@ impl Invocation {
         if !has_server {
             return self.remote_without_server(&operation);
         }
-        match self.offsite(operation) {
-            Err(error) if error.downcast_ref::<Refused>().is_some_and(|refused| refused.code == 404) => {
-                anyhow::ensure!(!self.requires_s3(), "the running server is an earlier version without S3; restart it");
-                Ok(Vec::new())
-            }
-            outcome => outcome,
-        }
+        self.offsite(operation)
     }
 
     fn save(&self, name: Option<String>, dir: Option<PathBuf>) -> anyhow::Result<()> {
@@ -312,11 +306,6 @@ impl Invocation {
 fn is_one_history(all: &[Snapshot]) -> bool {
     let heads: Result<Vec<_>, _> = all.iter().map(|it| coracle_raft::snapshot_head(&it.path)).collect();
     heads.is_ok_and(|heads| heads.is_sorted_by(|a, b| a.cluster == b.cluster && a.revision <= b.revision))
-}
-
-/// Whether the running server is an earlier version that lacks an [`Operation`].
-fn is_unknown_operation(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<Refused>().is_some_and(|refused| matches!(refused.code, 400 | 404))
 }
 
 fn runtime() -> std::io::Result<tokio::runtime::Runtime> {

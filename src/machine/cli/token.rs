@@ -82,11 +82,7 @@ pub enum TokenCommand {
 /// Runs the command.
 pub fn run(args: TokenArgs) -> anyhow::Result<ExitCode> {
     let client = Client::open(&args.instance)?;
-    match client.call::<Value>(Method::GET, &format!("{PREFIX}majority"), &()) {
-        // A server of an earlier version has no such path.
-        Err(error) if error.downcast_ref::<Refused>().is_none_or(|refused| refused.code != 404) => return Err(error),
-        _ => {}
-    }
+    client.call::<Value>(Method::GET, &format!("{PREFIX}majority"), &())?;
     match args.command {
         TokenCommand::Create { ttl, description, usages, groups, print_join_command, install } => {
             // Before the token exists, so that a failure leaves none behind.

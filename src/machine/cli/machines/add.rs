@@ -18,7 +18,7 @@ use super::cluster::{self, Cluster};
 use super::protocol::{Identity, Machine, Preflight, Request, Setup};
 use super::shared_settings::SharedSettings;
 use super::ssh::{Connection, WorkerVersion};
-use super::{AddArgs, POLL_INTERVAL, worker};
+use super::{AddArgs, POLL_INTERVAL};
 use crate::cli::args::Cli;
 use crate::cli::client::{Client, Instance, age, print_line};
 use crate::cli::invocation::Invocation;
@@ -184,23 +184,13 @@ impl<'a> Addition<'a> {
         let login = Login::User(user.clone(), expiring_secret::derive(secret, expiry));
         let token = Token { ca_hash: permanent.ca_hash, login }.to_text();
         let request = Request::TryToken { address: address.to_owned(), token: token.clone() };
-        let Some(refusal) = connection.call::<Option<String>>(&request)? else { return Ok(token) };
-        let accepts = |secret: &str| -> anyhow::Result<bool> {
-            let token = Token { ca_hash: permanent.ca_hash, login: Login::User(user.clone(), secret.to_owned()) };
-            Ok(worker::token_refusal(address, &token.to_text())?.is_none())
-        };
-        let failure = format!(
-            "{address} refuses a short-lived token ({refusal}); check the servers' clocks and versions with `coracle \
-             status`, or name another server with --url"
-        );
-        if !predates_expiring_secrets(secret, accepts).with_context(|| failure.clone())? {
-            bail!("{failure}");
+        if let Some(refusal) = connection.call::<Option<String>>(&request)? {
+            bail!(
+                "{address} refuses a short-lived token ({refusal}); check the servers' clocks with `coracle status`, \
+                 or name another server with --url"
+            );
         }
-        // The machine receives this token with the cluster's keys in any case.
-        connection.report(format_args!(
-            "warning: passing the permanent token, because {address} runs an earlier release that accepts no short-lived one"
-        ));
-        Ok(permanent.to_text())
+        Ok(token)
     }
 
     fn wait_until_ready(&self, connection: &mut Connection, identity: &Identity) -> anyhow::Result<()> {
@@ -235,12 +225,6 @@ impl<'a> Addition<'a> {
             ));
         }
     }
-}
-
-/// Whether a server accepts the permanent secret but none that is derived from it. The trial secret never expires, so that no
-/// clock affects the result. For that reason this server tries it, and the new machine does not receive it.
-fn predates_expiring_secrets(permanent: &str, accepts: impl Fn(&str) -> anyhow::Result<bool>) -> anyhow::Result<bool> {
-    Ok(!accepts(&expiring_secret::derive(permanent, jiff::Timestamp::MAX))? && accepts(permanent)?)
 }
 
 /// Returns the data directory that the flags name.
@@ -337,17 +321,6 @@ mod tests {
         for bad in ["-t secret", "--server=https://a", "--node-nam a", "--node-name", "me@host"] {
             assert!(check(bad).is_err(), "{bad}");
         }
-    }
-
-    #[test]
-    fn a_wrong_clock_or_a_rotated_secret_is_not_taken_for_an_earlier_release() {
-        let wrong_time: jiff::Timestamp = "2999-01-01T00:00:00Z".parse().unwrap();
-        let current = |secret: &str| -> anyhow::Result<bool> {
-            Ok(secret == "own" || expiring_secret::expiry("own", secret).is_some_and(|end| wrong_time < end))
-        };
-        assert!(!predates_expiring_secrets("own", current).unwrap());
-        assert!(!predates_expiring_secrets("rotated", current).unwrap());
-        assert!(predates_expiring_secrets("own", |secret| Ok(secret == "own")).unwrap());
     }
 
     #[test]

@@ -143,12 +143,9 @@ pub fn member_id(data_dir: &Path) -> Option<String> {
     Some(coracle_raft::id_text::to_text(id))
 }
 
-/// The hash of the secret with which a node's name was claimed. A server of an earlier release does not report it.
+/// The hash of the secret with which a node's name was claimed.
 pub fn secret_hash(client: &Client, name: &str) -> anyhow::Result<Option<String>> {
-    match retry(ELECTION_TIMEOUT, || client.call(Method::GET, &format!("{PREFIX}nodes/{name}/secret-hash"), &())) {
-        Err(error) if matches!(error.downcast_ref(), Some(Refused { code: 404, .. })) => Ok(None),
-        outcome => outcome,
-    }
+    retry(ELECTION_TIMEOUT, || client.call(Method::GET, &format!("{PREFIX}nodes/{name}/secret-hash"), &()))
 }
 
 /// Repeats `request` until it succeeds, the server refuses it for good, or `timeout` has passed.

@@ -168,7 +168,7 @@ fn first_reachable(addresses: &[String], ca_hash: CaHash) -> anyhow::Result<Stri
 }
 
 /// A server checks the token before it rejects the empty request.
-pub(super) fn token_refusal(address: &str, token: &str) -> anyhow::Result<Option<String>> {
+fn token_refusal(address: &str, token: &str) -> anyhow::Result<Option<String>> {
     let token = Token::parse(token)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let _context = runtime.enter();

@@ -12,7 +12,7 @@ use coracle_server::admin::SnapshotRequest;
 use coracle_server::admin::offsite::Operation;
 use coracle_server::reset::{self, RestoreOptions};
 
-use super::{Invocation, is_unknown_operation, runtime};
+use super::{Invocation, runtime};
 use crate::cli::client::print_line;
 use crate::cli::{s3, terminal};
 
@@ -132,15 +132,12 @@ impl Invocation {
 
     /// Returns the path or URL that `source` stands for; `None` if another server has restored it already.
     fn request_restore(&self, source: &str, is_plain: bool, force: bool) -> anyhow::Result<Option<String>> {
-        let once = (!force).then(|| self.remote(Operation::RestoreOnce(source.to_owned())));
-        let mut found = match once.filter(|result| !result.as_ref().is_err_and(is_unknown_operation)) {
-            Some(result) => result?,
-            None if is_plain => {
-                let request = SnapshotRequest { file: Some(source.into()), ..SnapshotRequest::default() };
-                return self.local::<serde_json::Value>("restore", &request).map(|_| Some(source.to_owned()));
-            }
-            None => self.remote(Operation::Restore(source.to_owned()))?,
-        };
+        if force && is_plain {
+            let request = SnapshotRequest { file: Some(source.into()), ..SnapshotRequest::default() };
+            return self.local::<serde_json::Value>("restore", &request).map(|_| Some(source.to_owned()));
+        }
+        let operation = if force { Operation::Restore } else { Operation::RestoreOnce };
+        let mut found = self.remote(operation(source.to_owned()))?;
         Ok(found.pop().map(|found| found.path.display().to_string()))
     }
 

@@ -9,7 +9,7 @@ use coracle_backup::offsite::source::{self, Fetched};
 use coracle_server::admin::offsite::Operation;
 use coracle_server::recovery::verify::{Verified, verify};
 
-use super::{Invocation, is_unknown_operation, runtime};
+use super::{Invocation, runtime};
 use crate::cli::client::{Output, print_line};
 use crate::cli::{s3, terminal};
 
@@ -59,11 +59,8 @@ impl Invocation {
         }
         // The S3 settings may be in a Secret or on the server's command line.
         if self.responds() {
-            match self.offsite(Operation::Verify { source: source.to_owned(), key_file: key_file.map(Path::to_owned) })
-            {
-                Err(error) if is_unknown_operation(&error) => {}
-                verified => return verified,
-            }
+            let key_file = key_file.map(Path::to_owned);
+            return self.offsite(Operation::Verify { source: source.to_owned(), key_file });
         }
         let (offsite, scratch) = (s3::without_server(&self.instance, self.flags.clone())?, Scratch::new()?);
         let fetched = runtime()?.block_on(offsite.fetch(source, &scratch.0))?;

@@ -22,7 +22,7 @@ use crate::cli::terminal;
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
 /// An operation outlasts the restart of a server.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
-/// A leader of an earlier release never looks at an operation.
+/// An operation that no leader has begun must not start long after its command has ended.
 const PICKUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Without a terminal, progress within one step is printed this seldom.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -186,7 +186,7 @@ impl Session {
             }
             if operation.status.incarnation.is_none() && begun.elapsed() > PICKUP_TIMEOUT {
                 self.delete(name)?;
-                bail!("the leader has not begun the operation, so it is withdrawn; it may run an earlier release");
+                bail!("the leader has not begun the operation, so it is withdrawn");
             }
             let step = |text: &str| text.split(": ").next().unwrap_or_default().to_owned();
             let (message, is_due) =

@@ -121,7 +121,7 @@ fn path(node: &str) -> String {
 
 fn list(client: &Client, node: &str) -> anyhow::Result<Vec<DeletedVolume>> {
     let all: Vec<DeletedVolume> = match client.call(Method::GET, &path(node), &()) {
-        // Earlier releases and other kubelets keep nothing.
+        // Other kubelets keep nothing.
         Err(error) if matches!(error.downcast_ref(), Some(Refused { code: 404 | 405, .. })) => Vec::new(),
         listed => listed?,
     };
