@@ -137,8 +137,7 @@ async fn each_refusal_has_its_own_words() {
             status("cannot get resource \"images\" in API group \"images.coracle.io\""),
             "denied by the cluster: cannot",
         ),
-        (403, status("cannot get path"), "older release"),
-        (404, "404 page not found".to_owned(), "older release"),
+        (404, "404 page not found".to_owned(), "refused the request"),
         (409, oci("UNSUPPORTED"), "refused the request: the remedy"),
     ] {
         let api = client(move |_| Response::builder().status(code).body(body.clone().into()).unwrap());

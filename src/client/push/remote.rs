@@ -317,9 +317,6 @@ fn error_in(status: StatusCode, body: &[u8], is_about_images: bool) -> ErrorEntr
     let (code, message) = match status.as_u16() {
         401 => ("UNAUTHORIZED", "the cluster rejects the credential of the kubeconfig".to_owned()),
         403 if is_about_images => ("DENIED", format!("{message}; {RBAC_REMEDY}")),
-        404 if is_about_images => {
-            ("UNSUPPORTED", "the server does not know this request; it needs a newer release of Coracle".to_owned())
-        }
         429 => ("TOOMANYREQUESTS", message),
         _ => ("UNKNOWN", message),
     };
@@ -347,7 +344,6 @@ mod tests {
         assert_eq!(own, ErrorEntry { code: "NAME_UNKNOWN".into(), message: "m".into() });
         let denied = error_in(StatusCode::FORBIDDEN, br#"{"kind":"Status","message":"jane cannot"}"#, true);
         assert_eq!(denied, ErrorEntry { code: "DENIED".into(), message: format!("jane cannot; {RBAC_REMEDY}") });
-        assert!(error_in(StatusCode::NOT_FOUND, b"404 page not found", true).message.contains("newer release"));
         assert!(error_in(StatusCode::NOT_FOUND, b"404 page not found", false).message.contains("page not found"));
     }
 }

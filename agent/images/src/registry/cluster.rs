@@ -7,7 +7,7 @@ use std::time::Duration;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::{Backoff, Client, Exchange, Failure};
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::cluster_images::{self, BASE, DOMAIN, Errors, GROUP, POD_HEADER};
+use coracle_common::cluster_images::{self, BASE, DOMAIN, Errors, POD_HEADER};
 use coracle_host::contact::Contact;
 use coracle_image_format::Reference;
 use coracle_image_format::manifest::accept;
@@ -68,8 +68,6 @@ pub enum LookupError {
     /// With the server's reason and remedy.
     #[error("denied by the cluster: {0}")]
     Denied(String),
-    #[error("the server is of an older release, which has no pushed images: upgrade all servers")]
-    OlderServer,
     /// Any other refusal.
     #[error("the server refused the request: {0}")]
     Refused(String),
@@ -238,7 +236,9 @@ async fn find(requests: &PodRequests, url: &Url, name: &Reference) -> Result<Str
         return Err(refusal(status, &body, name));
     }
     let announced = response.headers().get("docker-content-digest").and_then(|digest| digest.to_str().ok());
-    let announced = announced.filter(|digest| is_digest(digest)).ok_or(LookupError::OlderServer)?;
+    let Some(announced) = announced.filter(|digest| is_digest(digest)) else {
+        return Err(LookupError::Unavailable("the response has no digest".to_owned()));
+    };
     Ok(name.digest.as_deref().unwrap_or(announced).to_owned())
 }
 
@@ -253,9 +253,7 @@ fn refusal(status: StatusCode, body: &[u8], name: &Reference) -> LookupError {
         (401 | 408 | 429 | 500.., _) => LookupError::Unavailable(message),
         (404, Some("NAME_UNKNOWN")) => LookupError::UnknownNamespace(message),
         (404, Some(_)) => not_pushed(name),
-        (403, Some(_)) => LookupError::Denied(message),
-        (403, None) if message.contains(GROUP) => LookupError::Denied(message),
-        (403 | 404, None) => LookupError::OlderServer,
+        (403, _) => LookupError::Denied(message),
         _ => LookupError::Refused(message),
     }
 }

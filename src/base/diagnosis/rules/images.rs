@@ -125,10 +125,6 @@ impl<'a> Case<'_, '_, 'a> {
             return self
                 .to_edit("", "remove imagePullPolicy: Never, so that the node pulls the image from the cluster");
         }
-        // Only an older release asks a registry for such a name.
-        if self.why.contains(&format!("failed to resolve reference \"{DOMAIN}/")) {
-            return self.to_retry(&format!("upgrade the node {}, whose release has no pushed images", self.node()));
-        }
         if self.says(&["static pods"]) {
             return self.to_retry(&format!(
                 "let static pods use these images with `coracle kubectl -n {namespace} create rolebinding pull-nodes \
@@ -149,8 +145,6 @@ impl<'a> Case<'_, '_, 'a> {
         let command = format!("`coracle images push -n {namespace} FILE|NAME --name {rest}`");
         if self.says(&["no match for platform"]) {
             self.to_retry(&format!("push an image that was built for {} with {command}", architecture(self.subject)))
-        } else if self.says(&["older release"]) {
-            self.to_retry("upgrade all servers")
         } else if self.says(&["not found in the cluster"]) {
             self.to_retry(&format!(
                 "compare the name with `coracle images ls --cluster -A`, or push the image with {command}"

@@ -158,7 +158,6 @@ fn a_pushed_name_has_its_own_remedies() {
         ("app:1", "Always", "the name lacks a namespace", "cluster.coracle.local/shop/app:1"),
         ("base/app:1", "Always", "denied by the cluster", "image-puller --serviceaccount shop:default"),
         ("shop/app:1", "Always", "no match for platform linux/arm64", "the node's architecture, arm64"),
-        ("shop/app:1", "Always", "the server is of an older release", "upgrade all servers"),
         (
             "shop/app:1",
             "Always",
