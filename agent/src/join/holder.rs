@@ -207,11 +207,6 @@ impl Holder {
         let request = HolderRequest { node_secret, boot, provenance, epoch, expired_lease };
         let response = match tokio::time::timeout(REQUEST_TIMEOUT, api.create(HOLDER_PATH, &request)).await.ok()? {
             Ok(response) => response,
-            // A server of a version that does not track holders. Saving this boot would make the others refuse it as a copy.
-            Err(error) if error.code() == Some(404) && self.last_name() == Some(name) && !self.is_in_doubt() => {
-                return Some(HolderResponse::Confirmed { epoch });
-            }
-            Err(error) if error.code() == Some(404) => HolderResponse::Confirmed { epoch },
             Err(error) => {
                 tracing::debug!(error = explain(&error), "failed to confirm the holder of the node");
                 return None;
@@ -328,17 +323,6 @@ mod tests {
         assert_eq!(boot_with(dir.path(), "3", 2).provenance(), Provenance::Moved);
         changed.confirm("old");
         assert_eq!(changed.provenance(), Provenance::Running);
-    }
-
-    #[tokio::test]
-    async fn a_server_that_does_not_track_holders_leaves_a_reboot_unconfirmed() {
-        let dir = tempfile::tempdir().unwrap();
-        boot_with(dir.path(), "1", 1).confirm("a1");
-        let not_found = || http::Response::builder().status(404).body(coracle_apimachinery::body::Body::empty());
-        let api = Client::new(tower::service_fn(move |_| std::future::ready(not_found())));
-        let mut holder = boot_with(dir.path(), "2", 1);
-        assert!(holder.request(&api, "a1", None).await.is_some());
-        assert_eq!(holder.provenance(), Provenance::Rebooted);
     }
 
     #[test]

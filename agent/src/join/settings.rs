@@ -24,8 +24,6 @@ pub(super) async fn changed(running: &ClusterSettings, credentials: &Credentials
                     Ok(()) => return,
                     Err(error) => tracing::error!(error = explain(&error), "failed to save the cluster's settings"),
                 },
-                // A server of a version whose settings never change.
-                Err(error) if matches!(error.code(), Some(404 | 405)) => break,
                 Err(error) => tracing::debug!(error = explain(&error), "failed to request the cluster's settings"),
             }
             tokio::time::sleep(retry.delay()).await;

@@ -185,7 +185,7 @@ impl Dialer {
             Protocol::Relay => self.tls.read().relay.clone(),
             Protocol::MeteredLink => {
                 let mut config = ClientConfig::clone(&self.tls.read().link);
-                config.alpn_protocols.insert(0, coracle_common::link::METERED_ALPN.to_vec());
+                config.alpn_protocols = vec![coracle_common::link::METERED_ALPN.to_vec()];
                 Arc::new(config)
             }
         };

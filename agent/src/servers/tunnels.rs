@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::link::{METERED_AGENT_PING, METERED_ALPN, serve};
+use coracle_common::link::{METERED_AGENT_PING, serve};
 use coracle_kubelet::node::metering::Metering;
 use coracle_network::proxy::{ServerRoute, ServerRoutes};
 use coracle_tasks::Task;
@@ -37,9 +37,6 @@ pub async fn run(servers: Servers, service: LinkService, routes: Routes, shutdow
         let own = servers.own.as_ref().map(ToString::to_string);
         wanted.retain(|address| Some(address) != own.as_ref());
         links.retain(|address, _| wanted.contains(address));
-        if let Some(metering) = &servers.dialer.metering {
-            metering.retain_servers(&wanted);
-        }
         for address in wanted {
             links.entry(address.clone()).or_insert_with(|| {
                 let stop = shutdown.child_token();
@@ -75,12 +72,8 @@ async fn keep(servers: Servers, address: String, service: LinkService, mark: Mar
         match servers.dialer.dial(&address, protocol).await {
             Ok((stream, progress)) => {
                 tracing::debug!(server = address, "tunnel established");
-                let is_metered = stream.session().alpn_protocol() == Some(METERED_ALPN);
-                if is_metered {
+                if metering.is_some() {
                     progress.keep_alive(METERED_AGENT_PING);
-                }
-                if let Some(metering) = metering {
-                    metering.set_server(&address, is_metered);
                 }
                 // A reconnect during the handshake says nothing against this tunnel.
                 reconnects = Metering::reconnects(metering);
@@ -94,7 +87,7 @@ async fn keep(servers: Servers, address: String, service: LinkService, mark: Mar
                         }
                     }
                     // The public address may have changed, which the pings would show only after minutes.
-                    () = reconnects.next(), if is_metered => {
+                    () = reconnects.next() => {
                         retry.reset();
                         continue;
                     }

@@ -130,7 +130,6 @@ codes! {
         NodeRegistrationRefused "node-registration-refused",
         NodeShuttingDown "node-shutting-down",
         NodeDisconnected "node-disconnected",
-        MeteredUnsupported "metered-unsupported",
         PodsAwaitServer "pods-await-server",
         NoServerReady "no-server-ready",
         NodeName "node-name",

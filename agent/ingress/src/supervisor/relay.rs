@@ -84,9 +84,9 @@ async fn fetch(Config { client, findings, .. }: &Config, path: &str, replica: &M
         let Ok(outcome) = timeout(FEED_DURATION, copy.boxed()).await else { continue };
         held = None;
         if let Err(error) = outcome {
-            if let Some(403 | 404) = error.downcast_ref().and_then(ApiError::code) {
+            if error.downcast_ref().and_then(ApiError::code) == Some(403) {
                 let what = format!("the ingress proxy gets no changes of routes from its server: {error}");
-                let remedy = "upgrade all servers, and keep the Node authorizer in their authorization configuration";
+                let remedy = "keep the Node authorizer in the servers' authorization configuration";
                 findings.set(FEED_FINDING, Some(Finding::new(what, remedy)));
             }
             tracing::debug!(%error, "the feed of the ingress proxy was interrupted");

@@ -10,17 +10,12 @@ use serde_json::json;
 
 use crate::context::Context;
 
-/// Whether renewals announce [`metered::RENEWAL_DELAY`].
-pub(super) fn is_metered(context: &Context) -> bool {
-    context.config.metering.as_ref().is_some_and(|metering| metering.is_supported() == Some(true))
-}
-
 /// Fails if the lease does not exist.
 pub(crate) async fn renew(context: &Context) -> Result<(), ApiError> {
     let renew_time = MicroTime(Timestamp::now());
     let fenced = context.fence.promise(renew_time.clone()).map(|fenced| serde_json::to_string(&fenced)).transpose()?;
     let mut annotations = json!({FENCED_PODS: fenced});
-    if is_metered(context) {
+    if context.config.metering.is_some() {
         annotations[metered::ANNOTATION] = json!(renew_time);
     }
     let body = json!({"metadata": {"annotations": annotations}, "spec": {"renewTime": renew_time}});

@@ -8,7 +8,7 @@
 //! | [`full_volumes`] | measures the volumes of all pods periodically |
 //! | `lease` | one renewal of its lease |
 //! | [`memory_protection`] | memory QoS for the cgroups above the pods |
-//! | [`metering`] | whether the servers allow a metered node to renew its lease less often |
+//! | [`metering`] | the reconnects of a metered node |
 //! | [`reserves`] | resources reserved for the system |
 //! | [`sync`] | keeps the Node object and its lease current |
 //! | [`usage`] | current resource usage of the node and its pods |

@@ -23,7 +23,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::address::NodeAddresses;
-use super::metering::Metering;
 use super::reserves::SwapBehavior;
 use super::{Machine, cloud};
 use crate::context::Context;
@@ -182,8 +181,7 @@ impl NodeSync {
     }
 
     fn lease_period(&self) -> Duration {
-        let is_delayed = self.has_announced_delay && super::lease::is_metered(&self.context);
-        if is_delayed { LEASE_PERIOD + metered::RENEWAL_DELAY } else { LEASE_PERIOD }
+        if self.has_announced_delay { LEASE_PERIOD + metered::RENEWAL_DELAY } else { LEASE_PERIOD }
     }
 
     fn path(&self) -> String {
@@ -294,7 +292,6 @@ impl NodeSync {
         let finding = |error: &ApiError| Finding::new(format!("the node cannot report its status: {error}"), remedy);
         found.set(Code::NodeStatus, refusal.as_ref().map(finding));
         found.set(Code::CloudProvider, cloud::finding(&self.context.config, &held));
-        found.set(Code::MeteredUnsupported, self.context.config.metering.as_ref().and_then(Metering::finding));
         found.set_node_ready(is_true(&self.status.conditions, "Ready"));
         findings::publish(&self.compressing, &self.path(), found, Some(&*held)).await?;
         let is_open = *self.context.config.metrics_ports.dns.borrow();
@@ -371,9 +368,8 @@ impl NodeSync {
     async fn renew(&mut self) -> Result<(), ApiError> {
         let name = &self.context.config.node_name;
         let collection = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-        let is_metered = super::lease::is_metered(&self.context);
         let renewed = super::lease::renew(&self.context).await;
-        self.has_announced_delay = is_metered && renewed.is_ok();
+        self.has_announced_delay = self.context.config.metering.is_some() && renewed.is_ok();
         match renewed {
             Err(error) if error.is_not_found() => {}
             other => return other,

@@ -27,7 +27,7 @@ pub use tunnel::Tunnel;
 
 /// How often the other end of an idle tunnel is asked whether it lives, and how long it may take to answer.
 const PING: KeepAlive = KeepAlive { interval: Duration::from_secs(10), timeout: Duration::from_secs(10) };
-/// The ALPN of a metered agent's tunnel. A server that accepts it also allows for the agent's slower lease.
+/// The ALPN of a metered agent's tunnel.
 pub const METERED_ALPN: &[u8] = b"coracle-metered-link/1";
 /// The pings at the server's end of such a tunnel. It is shorter than the time for which carriers keep an idle NAT mapping.
 pub const METERED_SERVER_PING: KeepAlive = KeepAlive { interval: Duration::from_secs(120), ..PING };
