@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::printable;
 use coracle_apimachinery::status::Status;
 use coracle_http::progress::Progress;
 use futures::future::BoxFuture;
@@ -15,6 +17,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::routes::Route;
+
+const BRIEF_LENGTH: usize = 200;
 
 /// A route that takes a `Req` and returns a `Resp`, both as JSON. One that takes `()` has its whole request, and can be sent.
 pub struct Endpoint<Req, Resp> {
@@ -175,6 +179,11 @@ impl Call {
 }
 
 impl CallError {
+    /// For a finding. The text of another machine may have any length and any character.
+    pub fn brief(&self) -> String {
+        explain(self).chars().filter(|character| !printable::is_unsafe(*character)).take(BRIEF_LENGTH).collect()
+    }
+
     /// Whether the connection has failed with this error.
     pub fn is_caused_by<E: std::error::Error + 'static>(&self) -> bool {
         matches!(self, Self::Transport(error) if error.get_ref().is_some_and(|cause| cause.is::<E>()))

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, SystemTime};
 
-use coracle_apimachinery::body::Body;
 use coracle_apimachinery::time::epoch;
+use coracle_common::endpoint::Endpoint;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
+use coracle_common::routes::Route;
 use coracle_storage::objects::Meta;
-use http::Request;
 use jiff::Timestamp;
 use serde::Deserialize;
 
@@ -16,7 +16,7 @@ use crate::member_health::{MemberHealth, clock_offset, date_of};
 /// Seconds. Several periods of a node's lease, and within the leeway of tokens.
 const SKEW: i64 = 30;
 const NODES_MAX: usize = 8;
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const HEALTH: Endpoint<(), ()> = Endpoint::new(Route::health("/healthz")).within(Duration::from_secs(2));
 
 #[derive(Deserialize)]
 struct Lease {
@@ -50,9 +50,8 @@ pub async fn problems(server: &Server, members: &[MemberHealth]) -> Vec<Finding>
 
 /// An old lease may also mean that the node could not renew it, so the node's response decides.
 async fn skew(server: &Server, node: String) -> Option<Finding> {
-    let request = Request::get("/healthz").header("host", "node").body(Body::empty()).ok()?;
-    let (link, sent) = (server.links.get(&node)?, Timestamp::now().as_second());
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, link.send(request)).await.ok()?.ok()?;
+    let sent = Timestamp::now().as_second();
+    let response = HEALTH.call.exchange(server.links.to(&node)).await.ok()?;
     let ahead = clock_offset(date_of(response.headers())?, sent, Timestamp::now().as_second());
     let what = format!("the clock of node {node} differs from this machine's by {ahead} s");
     (ahead.abs() > SKEW).then(|| {

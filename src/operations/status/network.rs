@@ -5,16 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::body::Body;
 use coracle_apimachinery::ordering::{Gather, Order};
+use coracle_common::endpoint::{CallError, Endpoint};
 use coracle_common::findings::{Code, Finding, Reference, Severity};
-use coracle_network::diagnosis::{self, Failure, Firewalls, Target};
+use coracle_common::routes;
+use coracle_network::diagnosis::{Failure, Firewalls, Target};
 use coracle_storage::objects::Objects;
-use http::{Request, StatusCode};
-use http_body_util::{BodyExt, Limited};
 use rand::seq::SliceRandom;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 
 use crate::Server;
 use crate::member_health::MemberHealth;
@@ -24,10 +22,10 @@ use crate::member_latency::SLOW;
 pub(crate) const NODES_MAX: usize = 8;
 /// Probes create network namespaces and write a lock file on their nodes, so repeated checks reuse a result for this long.
 const REUSE_TIME: Duration = Duration::from_secs(300);
-/// Covers a node that has just started and repeats its probes.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
-/// Responses are untrusted: bytes of one, and its failures that are shown.
-const RESPONSE_MAX: usize = 64 << 10;
+/// The deadline covers a node that has just started and repeats its probes.
+const PROBES: Endpoint<(), Vec<Failure>> =
+    Endpoint::new(routes::NODE_NETWORK).within(Duration::from_secs(8)).limit(64 << 10);
+/// Responses are untrusted, so only this many failures of one are shown.
 const FAILURES_MAX: usize = 5;
 
 /// Whether a check may use earlier probes.
@@ -182,9 +180,8 @@ pub async fn has_ready_node(objects: Objects) -> bool {
 }
 
 async fn probe(server: &Server, name: &str, ready: &BTreeSet<&str>) -> NodeResult {
-    let request = request::<Vec<Failure>>(server, name, diagnosis::PATH, RESPONSE_MAX);
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, request).await;
-    let has_responded = matches!(response, Ok(Some(_)));
+    let response = PROBES.send(server.links.to(name)).await;
+    let has_responded = response.is_ok();
     let attributed = |mut failure: Failure| {
         // Another machine's text must not pass for this server's.
         if name != server.name.as_str() {
@@ -194,9 +191,11 @@ async fn probe(server: &Server, name: &str, ready: &BTreeSet<&str>) -> NodeResul
         Finding::from(failure).about(Reference::node(name))
     };
     let findings = match response {
-        Ok(failures) => shown(failures.unwrap_or_default(), ready).map(attributed).collect(),
-        Err(_) => {
-            let what = format!("node {name} did not report on its network within {} s", RESPONSE_TIMEOUT.as_secs());
+        Ok(failures) => shown(failures, ready).map(attributed).collect(),
+        // The node has just lost its link, which is no fault of the pod network.
+        Err(CallError::NotConnected | CallError::Transport(_)) => Vec::new(),
+        Err(error) => {
+            let what = format!("node {name} did not report on its network: {}", error.brief());
             let finding = Finding::coded(Code::NetworkUnchecked, what, "run `coracle status` on that node");
             vec![finding.about(Reference::node(name))]
         }
@@ -213,13 +212,6 @@ fn closed_api(server: &Server, missing: &[(String, Option<IpAddr>)]) -> Option<F
         let finding = Finding::coded(Code::FirewallBlocks, what, "open the port and save the rules");
         Some(finding.with_command(commands).with_severity(Severity::Critical).about(Reference::node(own)))
     })
-}
-
-/// None from a node that has just lost its link, or whose version lacks the path.
-pub(crate) async fn request<T: DeserializeOwned>(server: &Server, node: &str, path: &str, limit: usize) -> Option<T> {
-    let request = Request::get(path).header("host", "node").body(Body::empty()).ok()?;
-    let response = server.links.get(node)?.send(request).await.ok().filter(|one| one.status() == StatusCode::OK)?;
-    serde_json::from_slice(&Limited::new(response.into_body(), limit).collect().await.ok()?.to_bytes()).ok()
 }
 
 /// A node that is not Ready is a problem of its own, not one of the network.

@@ -9,9 +9,10 @@ use std::time::Duration;
 use coracle_apimachinery::address::is_private;
 use coracle_apimachinery::defaults::{NAMESPACE, POD_ENCRYPTION, WiderDefault};
 use coracle_apimachinery::ordering::{Gather, Order};
+use coracle_common::endpoint::{CallError, Endpoint};
 use coracle_common::findings::{Code, Finding, Severity};
 use coracle_common::overlay::{OverlayBackend, VXLAN_PORT, WIREGUARD_PORT};
-use coracle_network::diagnosis::PEER_PATHS;
+use coracle_common::routes;
 use coracle_network::overlay::encryption::{Scope, UnknownScope, is_local};
 use coracle_network::overlay::paths::{Encryption, Obstacle, Path, PeerPath};
 use rand::seq::SliceRandom;
@@ -21,9 +22,8 @@ use crate::Server;
 use crate::network::{self, NODES_MAX, Node};
 use crate::view::{PathKind, PathView, PathsView};
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Responses are untrusted: the bytes of one, and of a server's address in it.
-const RESPONSE_MAX: usize = 2 << 20;
+const PATHS: Endpoint<(), Report> = Endpoint::new(routes::NODE_PATHS).within(Duration::from_secs(5)).limit(2 << 20);
+/// Responses are untrusted, so a server's address in one has at most this many bytes.
 const SERVER_LENGTH_MAX: usize = 260;
 const ROWS_MAX: usize = 1000;
 const WITHOUT_WIREGUARD: &str = "the pair needs encryption, and a node lacks WireGuard";
@@ -65,20 +65,16 @@ async fn measure(server: &Server, backend: OverlayBackend, scope: Scope) -> Path
     nodes.shuffle(&mut rand::rng());
     nodes.order_by_key(|node| node.name != server.name);
     let connected: Vec<&Node> = nodes.iter().filter(|node| server.links.get(&node.name).is_some()).collect();
-    let mut requests = Vec::new();
-    for node in connected.iter().take(NODES_MAX) {
-        let request = network::request::<Report>(server, &node.name, PEER_PATHS, RESPONSE_MAX);
-        requests.push(tokio::time::timeout(RESPONSE_TIMEOUT, request));
-    }
+    let requests = Vec::from_iter(connected.iter().take(NODES_MAX).map(|node| PATHS.send(server.links.to(&node.name))));
     let responses = futures::future::join_all(requests).await;
     let ready: BTreeSet<&str> = nodes.iter().map(|node| node.name.as_str()).gather();
     let mut live: BTreeSet<&str> = connected.iter().map(|node| node.name.as_str()).gather();
     let mut reports = Vec::new();
     for (node, response) in connected.iter().copied().zip(responses) {
-        if let Ok(report) = response {
-            reports.extend(report.map(|report| (node, report)));
-        } else {
-            live.remove(node.name.as_str());
+        match response {
+            Ok(report) => reports.push((node, report)),
+            Err(CallError::Timeout(_)) => _ = live.remove(node.name.as_str()),
+            Err(error) => tracing::debug!(node = node.name, %error, "a node has not reported its paths"),
         }
     }
     reports.order_by(|(a, _), (b, _)| a.name.cmp(&b.name));

@@ -6,16 +6,16 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::transport::protocols::Protocols;
+use coracle_common::endpoint::CallError;
 use coracle_common::evidence::{CLUSTER_BYTES, Evidence, MACHINE_BYTES};
+use coracle_common::routes;
 use coracle_http::server::respond;
 use coracle_status::evidence::{self, ServerRequest};
 use coracle_status::network::Probes;
 use futures::FutureExt;
-use http::{Request, Response, StatusCode};
+use http::{Response, StatusCode};
 
 use crate::admin::Admin;
-
-const PEER_PATH: &str = "/coracle/v1/peer/evidence";
 
 /// What this server itself has observed. Each part of a server that has evidence adds it here.
 fn own(admin: &Admin) -> Evidence {
@@ -27,7 +27,7 @@ pub(crate) fn attach(admin: &Admin, protocols: &Protocols) {
     let for_peers = Arc::new(admin.clone());
     let for_clients = for_peers.clone();
     let of_own = move || encoded(own(&for_peers), MACHINE_BYTES);
-    protocols.on_path(PEER_PATH, Arc::new(move |_, _, _| std::future::ready(of_own()).boxed()));
+    protocols.on_path(routes::PEER_EVIDENCE.path, Arc::new(move |_, _, _| std::future::ready(of_own()).boxed()));
     admin.api.serve_evidence(Box::new(move |namespace| of_cluster(for_clients.clone(), namespace).boxed()));
 }
 
@@ -38,18 +38,13 @@ pub(crate) async fn refresh(admin: &Admin, probes: Probes) {
     evidence::refresh(&admin.for_status(), request, probes).await;
 }
 
-async fn of_server(admin: Arc<Admin>, id: u64) -> Option<Evidence> {
+async fn of_server(admin: Arc<Admin>, id: u64) -> Result<Evidence, CallError> {
     let cluster = &admin.cluster;
     if id == cluster.node.id() {
-        return Some(own(&admin));
+        return Ok(own(&admin));
     }
-    let member = cluster.node.members().into_iter().find(|member| member.id == id)?;
-    let request = Request::get(PEER_PATH).header("host", "kubernetes").body(Body::empty()).ok()?;
-    let response = cluster.peers.stream(id, &member.address, request).await.ok()?;
-    if response.status() != StatusCode::OK {
-        return None;
-    }
-    serde_json::from_slice(&response.into_body().collect(MACHINE_BYTES).await.ok()?).ok()
+    let member = cluster.node.members().into_iter().find(|member| member.id == id).ok_or(CallError::NotConnected)?;
+    evidence::OF_SERVER.send(cluster.peers.to(id, &member.address)).await
 }
 
 async fn of_cluster(admin: Arc<Admin>, namespace: Option<String>) -> Result<Response<Body>, Status> {

@@ -4,20 +4,22 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use coracle_apimachinery::load_balancer::{ANNOUNCEMENTS_PATH, Announcements};
+use coracle_apimachinery::load_balancer::Announcements;
 use coracle_apiserver::nodes::links::NodeLinks;
+use coracle_common::endpoint::Endpoint;
+use coracle_common::routes;
 use coracle_controllers::servicelb::LoadBalancers;
 use coracle_controllers::servicelb::announce::Announcers;
 use futures::future::{BoxFuture, FutureExt};
-use http::{Request, StatusCode};
-use http_body_util::{BodyExt, Full, Limited};
 use tokio::sync::watch;
 
 use super::Settings;
 
-/// The longest answer of a node, in bytes.
-const MAX_ANSWER: usize = 512 << 10;
+/// The caller has a deadline of its own.
+const ANNOUNCED: Endpoint<(), Announcements> = Endpoint::new(routes::NODE_LOAD_BALANCER).limit(MAX_RESPONSE);
+const ANNOUNCE: Endpoint<BTreeSet<IpAddr>, Announcements> =
+    Endpoint::new(routes::NODE_LOAD_BALANCER).method("PUT").limit(MAX_RESPONSE);
+const MAX_RESPONSE: usize = 512 << 10;
 
 /// Where Services of type LoadBalancer get their addresses.
 pub fn source(settings: &Settings, cluster: &crate::cluster::Cluster, links: &NodeLinks) -> LoadBalancers {
@@ -35,30 +37,14 @@ struct Nodes {
     links: NodeLinks,
 }
 
-impl Nodes {
-    async fn request(&self, node: &str, addresses: Option<&BTreeSet<IpAddr>>) -> Option<Announcements> {
-        let link = self.links.get(node)?;
-        let (request, body) = match addresses {
-            Some(addresses) => (Request::put(ANNOUNCEMENTS_PATH), serde_json::to_vec(addresses).ok()?),
-            None => (Request::get(ANNOUNCEMENTS_PATH), Vec::new()),
-        };
-        let request = request.header("host", "node").body(Full::new(Bytes::from(body))).ok()?;
-        let answer = link.send(request).await.ok()?;
-        if answer.status() != StatusCode::OK {
-            return None;
-        }
-        let body = Limited::new(answer.into_body(), MAX_ANSWER).collect().await.ok()?.to_bytes();
-        serde_json::from_slice(&body).ok()
-    }
-}
-
 impl Announcers for Nodes {
     fn announce<'a>(
         &'a self,
         node: &'a str,
         addresses: Option<&'a BTreeSet<IpAddr>>,
     ) -> BoxFuture<'a, Option<Announcements>> {
-        self.request(node, addresses).boxed()
+        let endpoint = addresses.map_or(ANNOUNCED, |addresses| ANNOUNCE.with(addresses));
+        endpoint.send(self.links.to(node)).map(Result::ok).boxed()
     }
 
     fn changes(&self) -> watch::Receiver<u64> {

@@ -11,6 +11,7 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::clock;
 use coracle_apiserver::transport::protocols;
 use coracle_auth::pki::{LeafRequest, LiveKeys, PkiError, Usage, server_name};
+use coracle_common::endpoint::{self, Channel};
 use coracle_http::Io;
 use coracle_http::client::{self, Http1Options};
 use coracle_http::progress::{Progress, slack};
@@ -294,6 +295,16 @@ impl Peers {
         Ok(rustls::client::verify_server_name(&leaf, name).is_ok())
     }
 
+    /// The way to the server with this id, for an [endpoint](coracle_common::endpoint).
+    pub fn to<'a>(&'a self, id: u64, address: &'a str) -> Channel<'a> {
+        async move { Ok(connection(self.reach(id, address, PeerProtocol::Http).await?)) }.boxed()
+    }
+
+    /// As [`Peers::to`], also to whichever server of the cluster is at an address.
+    pub(crate) fn at(&self, to: Destination) -> Channel<'_> {
+        async move { Ok(connection(self.connect(to, PeerProtocol::Http).await?)) }.boxed()
+    }
+
     /// One request to the server with this id.
     ///
     /// # Errors
@@ -338,6 +349,19 @@ impl Peers {
     ) -> io::Result<Response<Bytes>> {
         exchange(self.connect(to, PeerProtocol::Http).boxed().await?, request, REQUEST_TIMEOUT + wait).await
     }
+}
+
+/// For one HTTP/1.1 request. The body of the response keeps the connection.
+fn connection((stream, progress): (ClientStream, Progress)) -> endpoint::Connection {
+    let send = |request| {
+        async move {
+            let sent = client::http1_once(Http1Options::new(), stream, request);
+            let (response, connection) = sent.await.map_err(io::Error::other)?;
+            Ok(response.map(|body| Body::new(body).holding(connection)))
+        }
+        .boxed()
+    };
+    endpoint::Connection { host: ANY_SERVER, progress, send: Box::new(send) }
 }
 
 async fn handshake(

@@ -3,24 +3,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::body::Body;
 use coracle_apimachinery::clock;
 use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
 use coracle_apiserver::ApiServer;
 use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_apiserver::transport::protocols::Handler;
+use coracle_common::endpoint::Endpoint;
+use coracle_common::routes;
 use coracle_network::scrapers::Consent;
-use coracle_relay::{Admission, Hub, INVITATION_PATH, Nodes};
+use coracle_relay::{Admission, Hub, Nodes};
 use coracle_storage::objects::{ObjectError, Objects};
 use futures::FutureExt;
-use http::{Request, header};
 use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::Settings;
 
-/// How long an invitation may occupy a stream of the tunnel.
-const INVITATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Only the node's connection to the hub counts as a response.
+const INVITATION: Endpoint<(), ()> = Endpoint::new(routes::NODE_RELAY).within(Duration::from_secs(10));
 
 struct ClusterNodes {
     objects: Objects,
@@ -33,14 +33,8 @@ impl Nodes for ClusterNodes {
     }
 
     fn invite(&self, node: &str) -> bool {
-        let Some(link) = self.links.get(node) else { return false };
-        let request = Request::post(INVITATION_PATH).header(header::HOST, "node").body(Body::empty());
-        let Ok(request) = request else { return false };
-        coracle_tasks::spawn(async move {
-            // Only the node's connection counts as a response.
-            let _ = timeout(INVITATION_TIMEOUT, link.send(request)).await;
-        });
-        true
+        coracle_tasks::spawn(INVITATION.call.exchange(self.links.to(node)));
+        self.links.get(node).is_some()
     }
 }
 

@@ -8,13 +8,12 @@ use coracle_apimachinery::client::query_escape;
 use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::status::Status;
 use coracle_auth::Identity;
-use coracle_common::deleted_pods::{
-    DeletedPod, List, NAMESPACES_PATH, Namespace, NodePurge, PATH, PODS_MAX, PURGE_PATH, Purge, Route,
-};
+use coracle_common::deleted_pods::{DeletedPod, List, Namespace, NodePurge, PODS_MAX, Purge, Route};
+use coracle_common::routes;
 use coracle_http::server::respond;
 use coracle_storage::objects::{self, Metadata};
 use futures::FutureExt;
-use http::{HeaderMap, Method, Request, Response, StatusCode};
+use http::{HeaderMap, Request, Response, StatusCode};
 use serde::Serialize;
 
 use super::fan_out::{all_nodes, fan_out};
@@ -32,7 +31,7 @@ pub fn attach(server: &ApiServer) {
         let server = shared.clone();
         async move { living(&server, request.into_body()).await.unwrap_or_else(Status::into_response) }.boxed()
     };
-    server.add_path(NAMESPACES_PATH, Arc::new(handler));
+    server.add_path(routes::KUBELET_NAMESPACES.path, Arc::new(handler));
 }
 
 /// Responds to a caller who may `get` or `delete` the logs of the route's pod, or of all pods in its namespace.
@@ -60,9 +59,9 @@ pub(crate) async fn answer(
     if verb == "delete" {
         return encoded(&purge(server, route.namespace, &selection).await?);
     }
-    let (mut list, path) = (List::default(), format!("{PATH}?{selection}"));
-    let missing =
-        fan_out(server, all_nodes(server)?, &Method::GET, &path, |node, pods| add(&mut list, node, pods)).await;
+    let mut list = List::default();
+    let receive = |node: &str, pods| add(&mut list, node, pods);
+    let missing = fan_out(server, all_nodes(server)?, routes::NODE_DELETED_PODS, &selection, receive).await;
     encoded(&List { missing_nodes: missing, ..list })
 }
 
@@ -80,8 +79,7 @@ async fn purge(server: &ApiServer, namespace: &str, selection: &str) -> Result<P
         add(&mut purge.existing, node, existing);
         add(&mut purge.terminating, node, terminating);
     };
-    let path = format!("{PURGE_PATH}?{selection}");
-    let missing = fan_out(server, all_nodes(server)?, &Method::POST, &path, receive).await;
+    let missing = fan_out(server, all_nodes(server)?, routes::NODE_PURGED_PODS, selection, receive).await;
     purge.purged.missing_nodes = missing;
     Ok(purge)
 }
@@ -109,7 +107,7 @@ async fn log(
     connect::check_log_options(query, route.pod)?;
     let mut parameters = connect::log_parameters(query);
     parameters.push(format!("container={}", query_escape(query.get("container").unwrap_or_default())));
-    let path = format!("{PATH}/{uid}?{selection}&{}", parameters.join("&"));
+    let path = format!("{}{uid}?{selection}&{}", routes::NODE_DELETED_POD_LOG.prefix(), parameters.join("&"));
     let log = connect::open_log(server, identity, route.namespace, node, &path, HeaderMap::new()).await?;
     Ok(respond(StatusCode::OK, "text/plain", log))
 }

@@ -2,17 +2,15 @@
 
 use std::time::Duration;
 
-use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
+use coracle_common::endpoint::{CallError, Endpoint};
+use coracle_common::routes::Route;
 use coracle_storage::objects::Metadata;
 use futures::StreamExt;
-use http::{HeaderMap, Method};
-use http_body_util::BodyExt;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
 use crate::ApiServer;
-use crate::subresource::connect;
 
 /// It bounds the responses that are in memory at once.
 const PARALLEL_REQUESTS: usize = 16;
@@ -28,58 +26,36 @@ pub(super) fn all_nodes(server: &ApiServer) -> Result<Vec<String>, Status> {
     Ok(nodes.map_err(Status::internal)?.skip_unreadable())
 }
 
-/// Passes the response of each node to `receive`. Returns the nodes that are silent or lack the path, in order.
+/// Passes the response of each node to `receive`. Returns the nodes that have given none, in order.
 pub(super) async fn fan_out<T: DeserializeOwned>(
     server: &ApiServer,
     nodes: Vec<String>,
-    method: &Method,
-    path: &str,
+    route: Route,
+    query: &str,
     mut receive: impl FnMut(&str, T),
 ) -> Vec<String> {
-    let mut missing = Vec::new();
     let deadline = Instant::now() + TOTAL_TIMEOUT;
-    let requests = futures::stream::iter(nodes).map(|node| request(server, node, method, path, deadline));
+    // A node responds to a change only when its disk has finished.
+    let silence = if route.method == "POST" { TOTAL_TIMEOUT } else { SILENCE_TIMEOUT };
+    let requests = futures::stream::iter(nodes).map(|node: String| async move {
+        let endpoint =
+            Endpoint::new(route).query(query).following_link(silence, TOTAL_TIMEOUT).limit(RESPONSE_BYTES_MAX);
+        let response = timeout_at(deadline, endpoint.send(server.links().to(&node))).await;
+        (node, response.unwrap_or(Err(CallError::Timeout(TOTAL_TIMEOUT))))
+    });
     let mut responses = requests.buffer_unordered(PARALLEL_REQUESTS);
+    let mut missing = Vec::new();
     while let Some((node, response)) = responses.next().await {
         match response {
-            Some(response) => receive(&node, response),
-            None => missing.push(node),
+            Ok(response) => receive(&node, response),
+            Err(error) => {
+                tracing::debug!(node, path = route.path, %error, "a node is missing from a response");
+                missing.push(node);
+            }
         }
     }
     missing.sort();
     missing
-}
-
-async fn request<T: DeserializeOwned>(
-    server: &ApiServer,
-    node: String,
-    method: &Method,
-    path: &str,
-    deadline: Instant,
-) -> (String, Option<T>) {
-    let json = timeout_at(deadline, fetch(server, &node, method, path)).await.ok().flatten();
-    (node, json.and_then(|json| serde_json::from_slice(&json).ok()))
-}
-
-async fn fetch(server: &ApiServer, node: &str, method: &Method, path: &str) -> Option<Vec<u8>> {
-    let link = server.links().get(node)?;
-    let progress = link.progress();
-    let sent = connect::send(&link, path, method.clone(), HeaderMap::new(), Body::empty());
-    // A node responds to a change only when its disk has finished.
-    let silence = if method == Method::GET { SILENCE_TIMEOUT } else { TOTAL_TIMEOUT };
-    let response = progress.within(silence, sent).await?.ok()?;
-    if !response.status().is_success() {
-        return None;
-    }
-    let mut body = response.into_body();
-    let mut json = Vec::new();
-    while let Some(frame) = progress.within(SILENCE_TIMEOUT, body.frame()).await? {
-        json.extend_from_slice(&frame.ok()?.into_data().unwrap_or_default());
-        if json.len() > RESPONSE_BYTES_MAX {
-            return None;
-        }
-    }
-    Some(json)
 }
 
 #[cfg(test)]
@@ -114,7 +90,10 @@ mod tests {
             .map(|(name, json, pause)| api.server.links().register(name, trickling(json, Duration::from_secs(pause))));
         let names = ["slow", "stalled", "endless", "absent"].map(str::to_owned).to_vec();
         let mut received = Vec::new();
-        let missing = fan_out(&api.server, names, &Method::GET, "/", |_, number: u64| received.push(number)).await;
+        let missing = fan_out(&api.server, names, coracle_common::routes::NODE_HISTORY, "", |_, number: u64| {
+            received.push(number)
+        })
+        .await;
         assert_eq!(received, [12345]);
         assert_eq!(missing, ["absent", "endless", "stalled"]);
     }

@@ -6,7 +6,8 @@ use std::fmt::Write;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::query_escape;
 use coracle_apimachinery::status::Status;
-use coracle_common::history::{History, NODE, PATH, PERIODS, Route, namespace_key};
+use coracle_common::history::{History, NODE, PERIODS, Route, namespace_key};
+use coracle_common::routes;
 use coracle_http::server::respond;
 use coracle_storage::objects::{Meta, Metadata};
 use http::{Response, StatusCode};
@@ -20,19 +21,19 @@ const OBJECTS_MAX: usize = 64;
 
 /// Responds to an authorized request for the history of namespaces or of nodes.
 pub(crate) async fn answer(server: &ApiServer, route: Route<'_>, query: &Query<'_>) -> Result<Response<Body>, Status> {
-    let mut path = format!("{PATH}?{}", selection(query)?);
+    let mut selection = selection(query)?;
     // The names of the namespaces by their keys. What a node reports under another key belongs to a deleted one.
     let mut namespaces = BTreeMap::new();
     let node = match route {
         Route::Nodes(node) => {
-            path.push_str("&namespace=");
+            selection.push_str("&namespace=");
             namespaces.insert(String::new(), String::new());
             node
         }
         Route::Namespaces(wanted) => {
             for Meta { name, uid, .. } in identities(server, "namespaces", wanted)? {
                 if name == wanted {
-                    let _ = write!(path, "&namespace={}", query_escape(namespace_key(&uid)));
+                    let _ = write!(selection, "&namespace={}", query_escape(namespace_key(&uid)));
                 }
                 namespaces.insert(namespace_key(&uid).to_owned(), name);
             }
@@ -42,7 +43,7 @@ pub(crate) async fn answer(server: &ApiServer, route: Route<'_>, query: &Query<'
     let nodes = identities(server, "nodes", node)?.into_iter().map(|node| node.name).collect();
     let mut merged = History::default();
     let receive = |node: &str, reported: History| merge(&mut merged, node, &reported, &namespaces);
-    let missing = fan_out(server, nodes, &http::Method::GET, &path, receive).await;
+    let missing = fan_out(server, nodes, routes::NODE_HISTORY, &selection, receive).await;
     merged.missing_nodes = missing.len();
     let json = serde_json::to_vec(&merged).map_err(Status::internal)?;
     Ok(respond(StatusCode::OK, "application/json", json.into()))

@@ -2,8 +2,8 @@
 
 use coracle_apimachinery::client::query_escape;
 use coracle_apimachinery::status::Status;
-use coracle_common::cluster_images::{COPIES_PATH, Copies, KeptCopy};
-use http::Method;
+use coracle_common::cluster_images::{Copies, KeptCopy};
+use coracle_common::routes;
 
 use super::fan_out::{all_nodes, fan_out};
 use crate::ApiServer;
@@ -16,12 +16,12 @@ const KEPT_MAX: usize = 500;
 /// # Errors
 /// The nodes cannot be listed.
 pub async fn remove(server: &ApiServer, namespace: &str, is_purge: bool) -> Result<Copies, Status> {
-    let path = format!("{COPIES_PATH}?namespace={}&purge={is_purge}", query_escape(namespace));
+    let query = format!("namespace={}&purge={is_purge}", query_escape(namespace));
     let mut copies = Copies::default();
     let receive = |node: &str, kept: Vec<KeptCopy>| {
         copies.nodes += 1;
         copies.kept.extend(kept.into_iter().take(KEPT_MAX).map(|copy| KeptCopy { node: node.to_owned(), ..copy }));
     };
-    let missing_nodes = fan_out(server, all_nodes(server)?, &Method::POST, &path, receive).await;
+    let missing_nodes = fan_out(server, all_nodes(server)?, routes::NODE_REMOVED_IMAGES, &query, receive).await;
     Ok(Copies { missing_nodes, ..copies })
 }

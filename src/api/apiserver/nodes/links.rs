@@ -1,6 +1,7 @@
 //! Which nodes can be reached, and how. The own agent has a pipe; other agents dial us and stay connected.
 
 use std::collections::HashMap;
+use std::io;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -8,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use coracle_apimachinery::address::is_private;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::clock;
+use coracle_common::endpoint::{CallError, Channel, Connection};
 use coracle_common::link::NodeLink;
 use coracle_common::link::Tunnel;
 use coracle_http::Io;
@@ -70,6 +72,18 @@ impl NodeLinks {
         self.inner.nodes.read().get(node)?.last().map(|entry| entry.link.clone())
     }
 
+    /// The way to a node for an [endpoint](coracle_common::endpoint).
+    pub fn to(&self, node: &str) -> Channel<'static> {
+        let connection = self.get(node).map(|link| Connection {
+            host: "node",
+            progress: link.progress(),
+            send: Box::new(|request| {
+                async move { Ok(link.send(request).await.map_err(io::Error::other)?.map(Body::new)) }.boxed()
+            }),
+        });
+        std::future::ready(connection.ok_or(CallError::NotConnected)).boxed()
+    }
+
     /// Whether a tunnel of the node comes from this address.
     #[must_use]
     pub fn connects_from(&self, node: &str, ip: IpAddr) -> bool {
@@ -106,6 +120,12 @@ impl NodeLinks {
         let mut names: Vec<String> = self.inner.nodes.read().keys().cloned().collect();
         names.sort();
         names
+    }
+
+    /// Names of the nodes that have lost their tunnel.
+    pub fn lost(&self) -> Vec<String> {
+        let nodes = self.inner.nodes.read();
+        self.inner.latest.read().keys().filter(|name| !nodes.contains_key(*name)).cloned().collect()
     }
 
     /// Changes when a node can be reached from now on, or no longer.

@@ -6,30 +6,26 @@ use crate::kinds::resources::Resource;
 use crate::routing::call::Call;
 use crate::routing::negotiate::{self, Format};
 use crate::routing::options::ListOptions;
-use crate::subresource::connect;
 use bytes::Bytes;
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::selector::Labels;
 use coracle_apimachinery::status::Status;
+use coracle_common::endpoint::Endpoint;
+use coracle_common::routes::{self, Route};
 use coracle_http::server::respond;
 use coracle_storage::objects::Objects;
 use futures::future::join_all;
-use http::{HeaderMap, Method, Response, StatusCode};
+use http::{Response, StatusCode};
 use parking_lot::Mutex;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long a node may take to answer.
-const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an answer is used again; nodes measure every 15 seconds.
 const MAX_AGE: Duration = Duration::from_secs(5);
-/// The longest answer of a node, in bytes.
-const ANSWER_MAX: usize = 16 << 20;
 
 /// The last answers of nodes.
 #[derive(Default)]
@@ -73,7 +69,7 @@ impl UsageCache {
         if known.is_some() {
             return known;
         }
-        let usage = Arc::new(fetch::<NodeUsage>(server, node, "/coracle/usage").await?);
+        let usage = Arc::new(endpoint::<NodeUsage>(routes::NODE_USAGE).send(server.links().to(node)).await.ok()?);
         let mut nodes = self.nodes.lock();
         nodes.retain(|_, (at, _)| at.elapsed() < MAX_AGE);
         nodes.insert(node.to_owned(), (Instant::now(), usage.clone()));
@@ -94,23 +90,14 @@ impl UsageCache {
     }
 }
 
-async fn fetch<T: DeserializeOwned>(server: &ApiServer, node: &str, path: &str) -> Option<T> {
-    let link = server.links().get(node)?;
-    let exchange = async {
-        let response = connect::send(&link, path, Method::GET, HeaderMap::new(), Body::empty()).await.ok()?;
-        if !response.status().is_success() {
-            return None;
-        }
-        let body = Body::new(response.into_body()).collect(ANSWER_MAX).await.ok()?;
-        serde_json::from_slice(&body).ok()
-    };
-    link.progress().within(NODE_TIMEOUT, exchange).await.flatten()
+const fn endpoint<T>(route: Route) -> Endpoint<(), T> {
+    Endpoint::new(route).following_link(Duration::from_secs(3), Duration::from_secs(3)).limit(16 << 20)
 }
 
 /// The response to `?history=true`, an extension for the dashboard; `None` from a node that keeps no samples.
 async fn history(server: &ApiServer, pod: &Object) -> Option<Response<Body>> {
-    let path = format!("/coracle/usage/{}/{}", pod.metadata.namespace, pod.metadata.name);
-    let samples: Value = fetch(server, &pod.spec.node_name, &path).await?;
+    let endpoint = endpoint::<Value>(routes::POD_USAGE).at(&pod.metadata.namespace).at(&pod.metadata.name);
+    let samples = endpoint.send(server.links().to(&pod.spec.node_name)).await.ok()?;
     Some(respond(StatusCode::OK, "application/json", json!({ "history": samples }).to_string().into()))
 }
 

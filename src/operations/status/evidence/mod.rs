@@ -1,6 +1,6 @@
 //! Collects the [evidence](coracle_common::evidence) of the nodes and servers when a diagnosis needs it.
 //!
-//! A machine that is cut off, or whose release has no evidence, contributes none.
+//! A machine that fails to respond is reported as missing, so that its silence does not pass for the absence of faults.
 
 mod responses;
 
@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::{metered, scan};
-use coracle_common::evidence::{Collected, Evidence, MACHINE_BYTES, Observer, PATH};
+use coracle_common::endpoint::{CallError, Endpoint};
+use coracle_common::evidence::{Collected, Evidence, MACHINE_BYTES, Observer};
+use coracle_common::routes;
 use coracle_storage::objects::Objects;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -18,29 +20,28 @@ pub use responses::Responses;
 use responses::{Machine, Request, Response};
 
 use crate::Server;
-use crate::network::{self, Probes};
+use crate::network::Probes;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const OF_NODE: Endpoint<(), Evidence> =
+    Endpoint::new(routes::NODE_EVIDENCE).within(REQUEST_TIMEOUT).limit(MACHINE_BYTES);
+/// What another server has observed.
+pub const OF_SERVER: Endpoint<(), Evidence> =
+    Endpoint::new(routes::PEER_EVIDENCE).within(REQUEST_TIMEOUT).limit(MACHINE_BYTES);
 
 /// Gets the evidence of the server with this id, which may be the caller's own.
-pub type ServerRequest = Arc<dyn Fn(u64) -> BoxFuture<'static, Option<Evidence>> + Send + Sync>;
+pub type ServerRequest = Arc<dyn Fn(u64) -> BoxFuture<'static, Result<Evidence, CallError>> + Send + Sync>;
 
 /// Requests the evidence that is outdated, and waits a short time for it.
 pub async fn refresh(server: &Server, of_server: ServerRequest, probes: Probes) {
-    let servers = server.node.members().into_iter().map(|member| Machine::Server(member.id));
-    let machines = servers.chain(server.links.names().into_iter().map(Machine::Node)).collect();
+    let servers = server.node.members().into_iter().map(|member| Machine::Server(member.name, member.id));
+    let nodes = server.links.names().into_iter().chain(server.links.lost()).map(Machine::Node);
     let shared = Arc::new(server.clone());
     let request: Request = Arc::new(move |machine| match machine {
         Machine::Node(name) => of_node(shared.clone(), name).boxed(),
-        Machine::Server(id) => {
-            let received = tokio::time::timeout(REQUEST_TIMEOUT, of_server(id));
-            let encoded = |evidence: Evidence| Arc::from(evidence.encode(MACHINE_BYTES));
-            received
-                .map(move |received| Response { json: received.ok().flatten().map(encoded), is_metered: false })
-                .boxed()
-        }
+        Machine::Server(_, id) => of_server(id).map(|received| response(received, false)).boxed(),
     });
-    server.evidence.refresh(machines, request, probes).await;
+    server.evidence.refresh(servers.chain(nodes).collect(), request, probes).await;
 }
 
 /// The evidence of one namespace or of all, as of the last [`refresh`]. It decodes the response of every machine, so it blocks.
@@ -52,22 +53,29 @@ pub fn current(responses: &Responses, namespace: Option<&str>) -> Evidence {
         evidence.restrict(namespace);
         collected.add(evidence);
     }
-    collected.into_evidence()
+    Evidence { missing: responses.missing(), ..collected.into_evidence() }
 }
 
 async fn of_node(server: Arc<Server>, name: String) -> Response {
-    let request = network::request::<Evidence>(&server, &name, PATH, MACHINE_BYTES);
-    let received = tokio::time::timeout(REQUEST_TIMEOUT, request).await.ok().flatten();
+    let received = OF_NODE.send(server.links.to(&name)).await;
     let checked = move || verified(&server.objects(), &name, received);
-    coracle_tasks::spawn_blocking(checked).await.unwrap_or_default()
+    let failed = |error| response(Err(std::io::Error::other(error).into()), false);
+    coracle_tasks::spawn_blocking(checked).await.unwrap_or_else(failed)
+}
+
+fn response(received: Result<Evidence, CallError>, is_metered: bool) -> Response {
+    // Without a link, the next request costs no traffic.
+    let is_metered = is_metered && !matches!(received, Err(CallError::NotConnected));
+    let json = received.map(|evidence| evidence.encode(MACHINE_BYTES).into()).map_err(|error| error.brief());
+    Response { json, is_metered }
 }
 
 /// Removes what the node cannot have observed. That includes the entries of deleted pods, whose namespace may have a new owner.
-fn verified(objects: &Objects, node: &str, received: Option<Evidence>) -> Response {
+fn verified(objects: &Objects, node: &str, received: Result<Evidence, CallError>) -> Response {
     let row = |plural: &str, namespace: &str, name: &str| objects.row("", plural, namespace, name).ok().flatten();
-    let Some(stored) = row("nodes", "", node) else { return Response::default() };
+    let Some(stored) = row("nodes", "", node) else { return response(Ok(Evidence::EMPTY), false) };
     let is_metered = scan::text(&stored.value, &["metadata", "annotations", metered::ANNOTATION]).is_some();
-    let Some(mut evidence) = received else { return Response { json: None, is_metered } };
+    let Ok(mut evidence) = received else { return response(received, is_metered) };
     let is_on_node = |namespace: &str, pod: &str| {
         let stored = row("pods", namespace, pod);
         stored.is_some_and(|pod| scan::text(&pod.value, &["spec", "nodeName"]).is_some_and(|name| name == node))
@@ -83,7 +91,7 @@ fn verified(objects: &Objects, node: &str, received: Option<Evidence>) -> Respon
         }
         Observer::Server => false,
     });
-    Response { json: Some(evidence.encode(MACHINE_BYTES).into()), is_metered }
+    response(Ok(evidence), is_metered)
 }
 
 #[cfg(test)]
@@ -106,12 +114,14 @@ mod tests {
         let responses = ["shop", "invented"].map(|namespace| json!({"namespace": namespace}));
         let reported = json!({"volumes": volumes, "responses": responses, "refusals": [{"namespace": "shop"}]});
         let reported: Evidence = serde_json::from_value(reported).unwrap();
-        let response = verified(&world.objects, "a1", Some(reported.clone()));
+        let response = verified(&world.objects, "a1", Ok(reported.clone()));
         let kept: Evidence = serde_json::from_str(&response.json.unwrap()).unwrap();
         assert_eq!(kept.volumes, reported.volumes[..1]);
         assert_eq!(kept.responses, reported.responses[..1]);
         assert_eq!(kept.refusals, []);
-        assert!(verified(&world.objects, "a1", None).is_metered, "also without a response");
-        assert_eq!(verified(&world.objects, "a2", Some(reported)).json, None, "a2 is not registered");
+        let silent = verified(&world.objects, "a1", Err(CallError::Timeout(REQUEST_TIMEOUT)));
+        assert!(silent.is_metered, "also without a response");
+        assert_eq!(silent.json, Err("no response within 10 s".to_owned()));
+        assert_eq!(verified(&world.objects, "a2", Ok(reported)).json, Ok("{}".into()), "a2 is not registered");
     }
 }

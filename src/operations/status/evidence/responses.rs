@@ -1,9 +1,10 @@
 //! The last response of each machine, and when to request the next.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_common::evidence::Missing;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -19,19 +20,20 @@ const GRACE: Duration = Duration::from_secs(60);
 /// Bytes of all responses. One of ordinary size is kept even beyond that, so that large ones displace no other.
 const TOTAL_BYTES: usize = 16 << 20;
 const ORDINARY_BYTES: usize = 8 << 10;
+/// The machines that are named as missing.
+const MISSING_MAX: usize = 20;
 
 /// A machine that has evidence.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Machine {
     Node(String),
-    Server(u64),
+    Server(String, u64),
 }
 
 /// The result of a request.
-#[derive(Default)]
 pub(super) struct Response {
-    /// None from a machine that is silent, or whose release has no evidence.
-    pub json: Option<Arc<str>>,
+    /// The evidence, or the cause of the failure.
+    pub json: Result<Arc<str>, String>,
     pub is_metered: bool,
 }
 
@@ -63,8 +65,8 @@ struct Slot {
     is_pending: bool,
     is_slow: bool,
     is_metered: bool,
-    /// Whether the last request got no response.
-    is_lost: bool,
+    /// Why the last request has brought no evidence.
+    failure: Option<String>,
     /// The last response, and when it expires.
     json: Option<(Arc<str>, Instant)>,
 }
@@ -112,6 +114,18 @@ impl Responses {
         responses.filter(|(_, expiry)| *expiry > now).map(|(json, _)| json.clone()).collect()
     }
 
+    /// The machines whose last request has failed, or whose first response is still awaited.
+    pub(super) fn missing(&self) -> Vec<Missing> {
+        let state = self.0.state.lock();
+        let mut causes = BTreeMap::new();
+        for (Machine::Node(name) | Machine::Server(name, _), slot) in &state.slots {
+            let awaited = (slot.is_pending && slot.json.is_none()).then_some("it has not responded yet");
+            causes.extend(slot.failure.as_deref().or(awaited).map(|cause| (name, cause)));
+        }
+        let named = causes.into_iter().take(MISSING_MAX);
+        named.map(|(machine, cause)| Missing { machine: machine.clone(), cause: cause.to_owned() }).collect()
+    }
+
     async fn request_all(self, machines: Vec<Machine>, request: Request) {
         let requests = futures::stream::iter(machines);
         requests.for_each_concurrent(PARALLEL_REQUESTS, |machine| self.request_one(machine, &request)).await;
@@ -141,12 +155,18 @@ impl State {
     /// Marks the machines that are due as pending, and returns the quick and the slow ones.
     fn begin(&mut self, machines: Vec<Machine>, probes: Probes) -> (Vec<Machine>, Vec<Machine>) {
         let count = machines.len();
+        // A server that was removed is not missing.
+        let members: HashSet<&Machine> = machines.iter().collect();
+        self.slots
+            .iter_mut()
+            .filter(|(machine, _)| !members.contains(machine))
+            .for_each(|(_, slot)| slot.failure = None);
         let mut quick = Vec::new();
         let mut slow = Vec::new();
         for machine in machines {
             let slot = self.slots.entry(machine.clone()).or_default();
             // A lost request to a metered node is repeated before its last response expires.
-            let is_retry = slot.is_lost && slot.json.is_some();
+            let is_retry = slot.failure.is_some() && slot.json.is_some();
             let reuse_time = reuse_time(probes, slot.is_metered && !is_retry, count);
             if slot.is_pending || slot.ended.is_some_and(|ended| ended.elapsed() < reuse_time) {
                 continue;
@@ -166,12 +186,14 @@ impl State {
         slot.is_pending = false;
         slot.is_slow = is_slow;
         slot.is_metered = is_metered;
-        slot.is_lost = json.is_none();
-        let Some(json) = json else { return };
+        slot.failure = json.as_ref().err().cloned();
+        let Ok(json) = json else { return };
         self.bytes -= slot.json.take().map_or(0, |(earlier, _)| earlier.len());
         if json.len() <= ORDINARY_BYTES || self.bytes + json.len() <= TOTAL_BYTES {
             self.bytes += json.len();
             slot.json = Some((json, now + lifetime(is_metered, count)));
+        } else {
+            slot.failure = Some("the evidence of all machines is too large to keep".to_owned());
         }
     }
 
@@ -214,7 +236,10 @@ mod tests {
                         "silent" => tokio::time::sleep(REQUEST_TIMEOUT).await,
                         _ => {}
                     }
-                    Response { is_metered: name == "metered", json: (name != "silent").then(|| name.into()) }
+                    Response {
+                        is_metered: name == "metered",
+                        json: (name != "silent").then(|| name.into()).ok_or("timeout".to_owned()),
+                    }
                 }
                 .boxed()
             });
@@ -249,6 +274,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_machine_without_a_response_is_missing_with_the_cause() {
+        let nodes = Nodes::default();
+        let missing =
+            || Vec::from_iter(nodes.responses.missing().iter().map(|it| format!("{}: {}", it.machine, it.cause)));
+        nodes.refresh(&["quick", "silent", "slow"], Probes::Fresh).await;
+        assert_eq!(missing(), ["silent: it has not responded yet", "slow: it has not responded yet"]);
+        tokio::time::sleep(REQUEST_TIMEOUT).await;
+        assert_eq!(missing(), ["silent: timeout"]);
+        nodes.refresh(&["quick"], Probes::Fresh).await;
+        assert_eq!(missing(), [""; 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn rounds_rarely_request_a_metered_node_and_nothing_stays_after_them() {
         let nodes = Nodes::default();
         for _ in 0..60 {
@@ -272,7 +310,7 @@ mod tests {
             let is_lost = *counted.lock() == 2;
             async move {
                 tokio::time::sleep(if is_lost { REQUEST_TIMEOUT } else { WAIT / 2 }).await;
-                Response { is_metered: true, json: (!is_lost).then(|| "{}".into()) }
+                Response { is_metered: true, json: (!is_lost).then(|| "{}".into()).ok_or("timeout".to_owned()) }
             }
             .boxed()
         });

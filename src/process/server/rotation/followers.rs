@@ -2,28 +2,28 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_auth::node_claims;
 use coracle_auth::pki::rotation::{Phase, Progress};
 use coracle_auth::pki::{ClusterKeys, PkiError, record};
+use coracle_common::endpoint::Endpoint;
+use coracle_common::routes;
 use coracle_status::rotation::{Follower, Kind, RotationView};
 use coracle_storage::objects::Objects;
 use futures::StreamExt;
-use http::Request;
-use http_body_util::{BodyExt, Full, Limited};
 
 use crate::admin::Admin;
 use crate::cluster::Cluster;
 use crate::keys::KeyState;
 use crate::peering;
 
-/// How long a node may take to answer.
-const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Names a generation of the keys to a node, and returns the one that it has.
+const KEYS: Endpoint<(), u64> = Endpoint::new(routes::NODE_KEYS)
+    .method("POST")
+    .following_link(Duration::from_secs(3), Duration::from_secs(3))
+    .limit(64);
 /// Nodes that are asked at once; each that is notified of new keys fetches them.
 const AT_ONCE: usize = 16;
-/// The longest answer of a node, in bytes.
-const MAX_ANSWER: usize = 64;
 
 /// How the rotation stands.
 ///
@@ -102,17 +102,9 @@ async fn nodes(admin: &Admin, generation: u64, ready: bool) -> Vec<Follower> {
 
 /// Names the generation to a node, which follows if it has not yet.
 async fn request_progress(links: &NodeLinks, node: &str, generation: u64) -> Progress {
-    let Some(link) = links.get(node) else { return Progress::Away };
-    let request = Request::post(format!("/coracle/keys/{generation}")).header("host", "node");
-    let Ok(request) = request.body(Full::new(Bytes::new())) else { return Progress::Away };
-    let work = async {
-        let answer = link.send(request).await.ok()?;
-        let body = Limited::new(answer.into_body(), MAX_ANSWER).collect().await.ok()?.to_bytes();
-        std::str::from_utf8(&body).ok()?.parse::<u64>().ok()
-    };
-    match link.progress().within(NODE_TIMEOUT, work).await.flatten() {
-        None => Progress::Away,
-        Some(known) if known >= generation => Progress::Followed,
-        Some(_) => Progress::Behind,
+    match KEYS.at(generation).send(links.to(node)).await {
+        Err(_) => Progress::Away,
+        Ok(known) if known >= generation => Progress::Followed,
+        Ok(_) => Progress::Behind,
     }
 }
