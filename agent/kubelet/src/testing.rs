@@ -248,6 +248,23 @@ impl FakeApi {
         Some(removed)
     }
 
+    /// Returns a function that restores the present objects and expires the watches.
+    pub fn snapshot(&self) -> impl FnOnce() + use<> {
+        let (api, objects) = (self.clone(), self.state.lock().objects.clone());
+        move || {
+            let gone = json!({"type": "ERROR", "object": {"kind": "Status", "code": 410, "reason": "Expired"}});
+            let mut state = api.state.lock();
+            state.version += 1;
+            (state.objects, state.log) = (objects, vec![(state.version, format!("{gone}\n"))]);
+            api.changes.send_replace(());
+        }
+    }
+
+    /// Removes a pod without an event, as when the server dies before it has sent one.
+    pub fn remove_unreported(&self, name: &str) {
+        self.state.lock().objects.remove(&pod_path(name)).unwrap();
+    }
+
     /// Changes of pods from a version on; the others that a node watches never change here.
     fn watch(&self, since: u64) -> Body {
         let (api, changes) = (self.clone(), self.changes.subscribe());

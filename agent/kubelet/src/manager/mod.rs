@@ -12,6 +12,8 @@
 mod admit;
 pub mod liveness;
 pub mod mirror;
+#[cfg(test)]
+mod restore_tests;
 pub mod static_pods;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -112,7 +114,7 @@ impl Manager {
         self.queue = Queue::new(self.context.api.clone(), &self.context.config.node_name);
         (self.listed, self.synced) = (None, false);
         self.restored = BTreeMap::new();
-        let (mut changes, _watch) = follow(client, &self.context.config.node_name);
+        let (mut changes, mut _watch) = follow(client, &self.context.config.node_name);
         let mut events = self.context.runtime.events();
         let mut probes = liveness::subscribe();
         self.wake(None);
@@ -144,6 +146,10 @@ impl Manager {
                 }
                 Some(()) = probes.recv() => {}
                 Some(uid) = self.finished.1.recv() => {
+                    // The worker has taken a 404 for a deletion, and only a list shows whether a restore has undone that.
+                    if self.workers.get(&uid).is_some_and(|handle| !handle.wanted.borrow().is_ending()) {
+                        (changes, _watch) = follow(client, &self.context.config.node_name);
+                    }
                     let restored = self.restored.remove(&uid);
                     self.forget(uid);
                     if let Some(event) = restored {
@@ -190,11 +196,15 @@ impl Manager {
                 if let Some(listed) = &mut self.listed {
                     listed.insert(object.uid.clone());
                 }
+                let pod = read_pod(&object.json);
+                if pod.as_ref().is_ok_and(|pod| self.undoes_deletion(pod)) {
+                    self.remove(&object.uid, None);
+                }
                 if self.is_reported_gone(&object.uid) {
                     self.restored.insert(object.uid.clone(), Event::Applied(object));
                     return;
                 }
-                match read_pod(&object.json) {
+                match pod {
                     Ok(pod) => {
                         if Task::PodAdmission.contain(&set_aside::key(&pod), || self.apply(pod)).is_none()
                             && let Ok(pod) = read_pod(&object.json)
@@ -403,6 +413,12 @@ impl Manager {
     /// Whether a pod has a worker although its source has reported its deletion. No late event follows that report.
     fn is_reported_gone(&self, uid: &str) -> bool {
         self.workers.get(uid).is_some_and(|handle| handle.wanted.borrow().removed)
+    }
+
+    /// Whether a restore has brought back a pod that is in its grace period. A worker never returns from stopping.
+    fn undoes_deletion(&self, pod: &Pod) -> bool {
+        let handle = self.workers.get(containers::uid(pod));
+        pod.metadata.deletion_timestamp.is_none() && handle.is_some_and(|handle| handle.wanted.borrow().is_ending())
     }
 
     /// Nothing of a pod is left.

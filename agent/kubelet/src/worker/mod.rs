@@ -111,7 +111,8 @@ impl Wanted {
         self
     }
 
-    fn is_ending(&self) -> bool {
+    /// Whether it is deleted or gone.
+    pub fn is_ending(&self) -> bool {
         self.removed || self.pod.metadata.deletion_timestamp.is_some()
     }
 
