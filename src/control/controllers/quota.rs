@@ -298,3 +298,25 @@ fn charged_for(pod: &Value, deleted: Timestamp, now: Timestamp) -> Option<Durati
     let grace = SignedDuration::from_secs(pod["metadata"]["deletionGracePeriodSeconds"].as_i64().unwrap_or(0));
     Duration::try_from(deleted.duration_since(now).saturating_add(grace)).ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::Model;
+
+    #[tokio::test(start_paused = true)]
+    async fn claims_are_watched_and_counted_only_for_a_quota_that_limits_devices() {
+        const GPUS: &str = "gpu.deviceclass.resource.k8s.io/devices";
+        let model = Model::led_by(|term| start(term, &Discovery::new(term.api("discovery"))));
+        let request =
+            json!({"name": "r", "exactly": {"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": 2}});
+        model.lock().store.merge("resourceclaims", "n", "c", &json!({"spec": {"devices": {"requests": [request]}}}));
+        for (resource, used, watches_claims) in [("pods", "0", false), (GPUS, "2", true)] {
+            model.lock().store.merge("resourcequotas", "n", "q", &json!({"spec": {"hard": {resource: "5"}}}));
+            tokio::time::sleep(2 * SETTLE).await;
+            let model = model.lock();
+            assert_eq!(model.store.get("resourcequotas", "q").unwrap()["status"]["used"][resource], used);
+            assert_eq!(model.watched.iter().any(|path| path.ends_with("/resourceclaims")), watches_claims);
+        }
+    }
+}

@@ -35,6 +35,8 @@ pub struct Model {
     pub store: Store,
     /// The name and the options of each deletion.
     pub deletions: Vec<(String, Value)>,
+    /// The paths that informers have requested.
+    pub watched: Vec<String>,
     leadership: watch::Sender<bool>,
 }
 
@@ -44,7 +46,11 @@ impl Model {
         let model = Arc::new(Mutex::new(Model { leadership: watch::Sender::new(true), ..Model::default() }));
         let process = Process::start(&Trial::default());
         let watched = model.clone();
-        let watches = watch_client(move |uri| watched.lock().store.list_or_watch(uri));
+        let watches = watch_client(move |uri| {
+            let mut model = watched.lock();
+            model.watched.push(uri.path().to_owned());
+            model.store.list_or_watch(uri)
+        });
         let served = model.clone();
         let client = process.client(Call::description, move |call| served.lock().serve(call));
         let client_for = move |user: &str| if user == INFORMER_USER { watches.clone() } else { client.clone() };

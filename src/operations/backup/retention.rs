@@ -50,6 +50,11 @@ impl Policy {
         let held = if self.is_paused { self.keep.max(MIN_HELD) } else { 0 };
         held.min(end)..end
     }
+
+    /// As [`Policy::expired`], for the snapshots from before a restore or reset.
+    fn expired_former(self, count: usize) -> Range<usize> {
+        Policy { keep: self.keep.saturating_add(EXTRA_FORMER), ..self }.expired(count)
+    }
 }
 
 /// Returns when the clock is trusted. A machine that is off every night takes its snapshot during a pause, and prunes after it.
@@ -147,8 +152,7 @@ pub fn prune_files(
         policy.is_paused &= free / MIN_FREE_SNAPSHOTS >= last.size;
     }
     let range = expired(all.len(), policy, &|at| coracle_raft::check_snapshot(&all[at].path).is_ok());
-    let surplus = Policy { keep: policy.keep.saturating_add(EXTRA_FORMER), ..policy }.expired(former.len());
-    let deleted = [&former[surplus], &all[range]].concat();
+    let deleted = [&former[policy.expired_former(former.len())], &all[range]].concat();
     let mut result = Ok(());
     for Snapshot { path, .. } in &deleted {
         match std::fs::remove_file(path) {
@@ -188,5 +192,10 @@ mod tests {
         let paused = |keep, count| Policy { keep, is_paused: true, spares_former: true }.expired(count);
         assert!(paused(5, 15).is_empty() && paused(usize::MAX, 15).is_empty());
         assert_eq!([paused(5, 16), paused(5, 100), paused(30, 100)], [10..11, 10..95, 30..70]);
+    }
+
+    #[test]
+    fn trying_one_restore_after_another_displaces_no_former_snapshot() {
+        assert_eq!([25, 27].map(|count| Policy::exactly(5).expired_former(count)), [0..0, 0..2]);
     }
 }

@@ -77,6 +77,17 @@ async fn a_node_gets_tokens_that_name_it_and_only_for_the_audiences_of_its_pod()
         let (code, response) = h.send_as(&node, "POST", TOKEN, &[], request(&[audience])).await;
         assert_eq!(code, expected, "{audience}: {response}");
     }
+    let rule = json!({"verbs": ["request-serviceaccounts-token-audience"], "apiGroups": [""], "resources": ["bank"],
+        "resourceNames": ["default"]});
+    let binding = json!({"metadata": {"name": "r"}, "subjects": [{"kind": "Group", "name": "system:nodes"}],
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "r"}});
+    let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
+    assert_eq!(h.post(&format!("{rbac}/roles"), json!({"metadata": {"name": "r"}, "rules": [rule]})).await.0, 201);
+    assert_eq!(h.post(&format!("{rbac}/rolebindings"), binding).await.0, 201);
+    for (audience, expected) in [("bank", 201), ("mint", 403)] {
+        let (code, response) = h.send_as(&node, "POST", TOKEN, &[], request(&[audience])).await;
+        assert_eq!(code, expected, "{audience} with a role for the bank: {response}");
+    }
     let (_, issued) = h.send_as(&node, "POST", TOKEN, &[], request(&[])).await;
     let status = review(&h, &issued).await;
     assert_eq!(status["user"]["extra"]["authentication.kubernetes.io/node-name"], json!(["n"]), "{status}");

@@ -224,3 +224,32 @@ fn an_object_that_cannot_be_decoded_keeps_only_its_own_pods() {
     let found = Vec::from_iter(outage.workloads.iter().map(|it| (it.name.as_str(), it.replaced_after_seconds)));
     assert_eq!(found, [("bad-pod", None), ("bad-set", None), ("good", Some(15)), ("last-day", Some(15))]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn silence_since_the_start_of_a_round_does_not_count() {
+    for (seconds, expected) in [(19, false), (20, true)] {
+        let sighting = serde_json::to_string(&Sighting::Lost { seconds }).unwrap();
+        let (api, events, _) = crate::testing::scripted(vec![(200, sighting); 2]);
+        let failover = Failover {
+            reader: api.clone(),
+            api,
+            writer: PodWriter::default(),
+            events,
+            informers: Vec::new(),
+            setting: Some(15),
+            monitor: NodeMonitor::default(),
+            server: None,
+            vantage: Vantage::default(),
+        };
+        let mut round = Round {
+            began: Instant::now(),
+            standing: Standing::Connected,
+            inventory: Arc::new(nodes(&["10.0.0.1", "10.0.0.2", "10.0.0.3"])),
+            silent: ["n0".to_owned()].into(),
+            machines: None,
+            rehearsal: None,
+        };
+        tokio::time::advance(Duration::from_secs(5)).await;
+        assert_eq!(failover.is_dead(&mut round, "n0").await, expected, "{seconds} s");
+    }
+}
