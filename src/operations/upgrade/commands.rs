@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
-use coracle_node::upgrade::protocol::{Request, State};
-use coracle_node::upgrade::release::Signed;
-use coracle_node::upgrade::trial::MAX_TIMEOUT;
+use coracle_common::upgrade::protocol::MAX_TIMEOUT;
+use coracle_common::upgrade::protocol::{Request, State};
+use coracle_common::upgrade::release::Signed;
 use http::{Method, StatusCode};
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
@@ -89,7 +90,7 @@ async fn check(
     if !(MIN_TIMEOUT..=MAX_TIMEOUT).contains(&timeout) {
         return Err(Status::bad_request(format!("--timeout {timeout}s: expected {MIN_TIMEOUT}s to 24h")));
     }
-    let manifest = proposal.release.parse().map_err(|error| Status::bad_request(format!("{error:#}")))?;
+    let manifest = proposal.release.parse().map_err(|error| Status::bad_request(explain(&error)))?;
     let all = machines.all()?;
     // Servers hold the binaries of all architectures, and need room for them.
     let architectures: BTreeSet<String> = all.iter().filter_map(|machine| machine.architecture.clone()).gather();

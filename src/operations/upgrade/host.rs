@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::status::Status;
+use coracle_common::upgrade::protocol::State;
+use coracle_common::upgrade::release::Binary;
 use coracle_raft::MemberState;
 use futures::future::BoxFuture;
 use http::{Request, Response};
@@ -20,6 +22,21 @@ pub trait Host: Send + Sync {
         request: Request<Full<Bytes>>,
         limit: Duration,
     ) -> BoxFuture<'a, io::Result<Response<Bytes>>>;
+
+    /// Passes an encoded request to this machine.
+    fn request_own(&self, body: Bytes) -> BoxFuture<'_, anyhow::Result<State>>;
+
+    /// Whether this machine has verified the binary.
+    fn has_binary(&self, binary: &Binary) -> bool;
+
+    /// Reads at most `length` bytes of a binary of this machine. It blocks.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    fn read_binary(&self, binary: &Binary, offset: u64, length: u64) -> anyhow::Result<Vec<u8>>;
+
+    /// Keeps the binaries with these digests for other machines, and removes the rest. It blocks.
+    fn retain_binaries(&self, digests: Vec<String>);
 
     /// Whether the server with this id was removed from the cluster.
     ///

@@ -8,7 +8,7 @@ use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::release::{CLUSTER_VERSIONS, ClusterVersions, stamp};
 use coracle_apimachinery::status::Status;
-use coracle_node::upgrade::protocol::Request;
+use coracle_common::upgrade::protocol::Request;
 use coracle_store::{WatchRequest, prefix_end};
 use http::StatusCode;
 use jiff::Timestamp;
@@ -120,8 +120,8 @@ impl Leader {
         let manifest =
             plan.filter(|plan| plan.direction == Direction::Upgrade).and_then(|plan| plan.release.parse().ok());
         let digests = manifest.into_iter().flat_map(|it| it.binaries.into_values()).map(|it| it.sha256).collect();
-        let own = self.machines.own.clone();
-        coracle_tasks::spawn_blocking(move || own.retain(digests)).await.map_err(Status::internal)
+        let host = self.machines.host.clone();
+        coracle_tasks::spawn_blocking(move || host.retain_binaries(digests)).await.map_err(Status::internal)
     }
 
     /// Returns whether the record has changed.
@@ -205,7 +205,7 @@ impl Leader {
         all: &BTreeSet<String>,
     ) -> Result<bool, Status> {
         let manifest = plan.release.parse().map_err(Status::internal)?;
-        let is_here = manifest.binary(&architecture).is_ok_and(|binary| self.machines.own.binaries().has(binary));
+        let is_here = manifest.binary(&architecture).is_ok_and(|binary| self.machines.host.has_binary(binary));
         let copied = if is_here {
             let transfer = Transfer { to: to.clone(), release: plan.release.clone(), architecture };
             self.machines

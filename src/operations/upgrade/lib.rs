@@ -1,5 +1,5 @@
 //! `coracle upgrade` on the servers: a plan in the store, which whoever leads carries out one machine at a time. What a machine does
-//! is in [`coracle_node::upgrade`].
+//! is in `src/process/node/upgrade`.
 //!
 //! # Layout
 //!

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::failover::LEASE_NAMESPACE;
 use coracle_apimachinery::kubernetes::BUILD_SUFFIX;
 use coracle_apimachinery::release::UPGRADE_PATH;
@@ -13,11 +14,10 @@ use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_apiserver::transport::protocols::{self, UnauthenticatedHandler};
 use coracle_auth::PeerCertificate;
 use coracle_common::link::NodeLink;
+use coracle_common::upgrade::Agent;
+use coracle_common::upgrade::protocol::{CHUNK, MAX_REQUEST, Request, State};
+use coracle_common::upgrade::release::{self, Signed};
 use coracle_http::server::respond;
-use coracle_node::upgrade::Upgrader;
-use coracle_node::upgrade::agents::Agent;
-use coracle_node::upgrade::protocol::{CHUNK, MAX_REQUEST, Request, State};
-use coracle_node::upgrade::release::{self, Signed};
 use coracle_raft::MemberState;
 use coracle_storage::objects::{Objects, required};
 use futures::{FutureExt, StreamExt};
@@ -100,12 +100,10 @@ pub struct Machines {
     pub name: String,
     /// Its store and the membership.
     pub node: coracle_raft::Node,
-    /// Reaches the other servers.
+    /// Reaches the other servers and this machine.
     pub host: Arc<dyn Host>,
     /// The agents.
     pub links: NodeLinks,
-    /// This machine.
-    pub own: Upgrader,
 }
 
 #[derive(Deserialize)]
@@ -236,7 +234,7 @@ impl Machines {
         let limit = if bytes.is_empty() { REQUEST_TIMEOUT } else { PART_TIMEOUT };
         let response = match &machine.member {
             Some(member) if member.id == self.node.id() => {
-                return self.own.handle(body).await.map_err(|error| Fault::Refused(format!("{error:#}")));
+                return self.host.request_own(body).await.map_err(|error| Fault::Refused(format!("{error:#}")));
             }
             Some(member) => self.host.request(member, post(PEER_PREFIX, body)?, limit).await,
             None => {
@@ -269,7 +267,7 @@ impl Machines {
         let Transfer { to, release, architecture } = transfer;
         let machine = self.all()?.into_iter().find(|machine| machine.name == *to);
         let machine = machine.ok_or_else(|| conflict(format!("{to:?} is not a machine of this cluster")))?;
-        let manifest = release.parse().map_err(|error| Status::bad_request(format!("{error:#}")))?;
+        let manifest = release.parse().map_err(|error| Status::bad_request(explain(&error)))?;
         let binary = manifest.binary(architecture).map_err(|error| conflict(error.to_string()))?;
         let failed = |fault: Fault| match fault {
             Fault::Unreachable(_) => Status::unavailable(format!("copy the binary to {to}: {fault}")),
@@ -286,8 +284,8 @@ impl Machines {
             if begin.elapsed() > COPY_TIME {
                 return Ok((offset.saturating_mul(100) / binary.size).min(99));
             }
-            let (binaries, binary) = (self.own.binaries().clone(), binary.clone());
-            let bytes = coracle_tasks::spawn_blocking(move || binaries.read(&binary, offset, length)).await;
+            let (host, binary) = (self.host.clone(), binary.clone());
+            let bytes = coracle_tasks::spawn_blocking(move || host.read_binary(&binary, offset, length)).await;
             let bytes = bytes.map_err(Status::internal)?.map_err(|error| Status::internal(format!("{error:#}")))?;
             state = self.send(&machine, &part(offset), &bytes).await.map_err(failed)?;
             length = CHUNK;
@@ -335,7 +333,7 @@ impl Machines {
             let transfer = serde_json::from_slice(&body).map_err(|error| Status::bad_request(error.to_string()))?;
             self.copy(&transfer).await?.to_string()
         } else {
-            let state = self.own.handle(body).await.map_err(|error| conflict(format!("{error:#}")))?;
+            let state = self.host.request_own(body).await.map_err(|error| conflict(format!("{error:#}")))?;
             serde_json::to_string(&state).map_err(Status::internal)?
         };
         Ok(respond(StatusCode::OK, "application/json", json.into()))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coracle_node::upgrade::release::{Manifest, is_older};
+use coracle_common::upgrade::release::{Manifest, is_older};
 use serde::{Deserialize, Serialize};
 
 use super::machines::{Fault, Machine, Observed};

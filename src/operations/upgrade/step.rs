@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_apimachinery::ordering::{Gather, Order};
-use coracle_node::upgrade::protocol::{CUT_OFF, State};
-use coracle_node::upgrade::release::is_older;
+use coracle_common::upgrade::protocol::{CUT_OFF, State};
+use coracle_common::upgrade::release::is_older;
 
 use super::machines::{Fault, Machine, Observed};
 use super::plan::{Direction, Plan};

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_apimachinery::release::{CLUSTER_VERSIONS, ClusterVersions};
-use coracle_node::upgrade::protocol::{CUT_OFF, Failure, Previous, State};
-use coracle_node::upgrade::release::{Binary, Manifest, Signed};
+use coracle_common::upgrade::protocol::{CUT_OFF, Failure, Previous, State};
+use coracle_common::upgrade::release::{Binary, Manifest, Signed};
 use coracle_raft::MemberState;
 use jiff::Timestamp;
 

@@ -1,4 +1,4 @@
-//! Connects upgrades to this server's peers and snapshots.
+//! Connects upgrades to this server's peers, binaries and snapshots.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,6 +9,8 @@ use bytes::Bytes;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_backup::{retention, snapshots};
+use coracle_common::upgrade::protocol::State;
+use coracle_common::upgrade::release::Binary;
 use coracle_node::upgrade::Upgrader;
 use coracle_raft::MemberState;
 use coracle_upgrade::host::Host;
@@ -27,6 +29,7 @@ const SNAPSHOTS: (&str, usize) = ("before-coracle-upgrade", 3);
 struct UpgradeHost {
     cluster: Cluster,
     snapshot_dir: PathBuf,
+    own: Upgrader,
 }
 
 impl Host for UpgradeHost {
@@ -37,6 +40,22 @@ impl Host for UpgradeHost {
         limit: Duration,
     ) -> BoxFuture<'a, io::Result<Response<Bytes>>> {
         Box::pin(self.cluster.peers.request_within(limit, to.id, &to.address, request))
+    }
+
+    fn request_own(&self, body: Bytes) -> BoxFuture<'_, anyhow::Result<State>> {
+        Box::pin(self.own.handle(body))
+    }
+
+    fn has_binary(&self, binary: &Binary) -> bool {
+        self.own.binaries().has(binary)
+    }
+
+    fn read_binary(&self, binary: &Binary, offset: u64, length: u64) -> anyhow::Result<Vec<u8>> {
+        self.own.binaries().read(binary, offset, length)
+    }
+
+    fn retain_binaries(&self, digests: Vec<String>) {
+        self.own.retain(digests);
     }
 
     fn is_removed(&self, id: u64) -> Result<bool, Status> {
@@ -58,11 +77,12 @@ impl Host for UpgradeHost {
 
 /// The machines of the cluster, as this server reaches them. Its own trials learn of the agents from them.
 pub(crate) fn machines(cluster: &Cluster, settings: &Settings, links: NodeLinks, own: Upgrader) -> Machines {
-    let host = Arc::new(UpgradeHost { cluster: cluster.clone(), snapshot_dir: settings.snapshots.dir.clone() });
-    let machines = Machines { name: cluster.name.clone(), node: cluster.node.clone(), host, links, own };
+    let snapshot_dir = settings.snapshots.dir.clone();
+    let host = Arc::new(UpgradeHost { cluster: cluster.clone(), snapshot_dir, own: own.clone() });
+    let machines = Machines { name: cluster.name.clone(), node: cluster.node.clone(), host, links };
     // A witness accepts no tunnels, so its trial has no agent to wait for.
     let served = (!settings.is_witness).then(|| machines.clone());
-    machines.own.set_agents(Box::new(move || served.as_ref().map_or(Ok(Vec::new()), Machines::agents)));
+    own.set_agents(Box::new(move || served.as_ref().map_or(Ok(Vec::new()), Machines::agents)));
     machines
 }
 

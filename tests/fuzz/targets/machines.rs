@@ -272,7 +272,7 @@ pub const RELEASE: Target = Target {
 
 /// A `release.json`, or a server's request to a machine that it upgrades.
 fn release(bytes: &[u8]) {
-    use coracle_node::upgrade::{protocol, release};
+    use coracle_common::upgrade::{protocol, release};
     if let Ok(manifest) = release::Signed::new(bytes.to_vec(), &[]).and_then(|signed| signed.parse()) {
         assert!(!release::is_older(&manifest.version, &manifest.version));
         assert!(manifest.binaries.values().all(|binary| !binary.sha256.contains(['/', '.'])));

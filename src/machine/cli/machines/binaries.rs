@@ -7,8 +7,8 @@ use std::io::{self, Seek};
 
 use anyhow::{Context, bail, ensure};
 use coracle_apimachinery::release::stamp;
+use coracle_common::upgrade::release::Binary;
 use coracle_node::upgrade::binaries::{copy_verified, measure};
-use coracle_node::upgrade::release::Binary;
 
 use super::ConnectionArgs;
 use crate::cli::client::{Instance, print_line};

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 use bytes::{Buf, Bytes};
 use coracle_apimachinery::release::stamp;
+use coracle_common::upgrade::release::{self, MAX_MANIFEST, Manifest, Signed};
 use coracle_images::registry::file;
 use coracle_images::registry::transport::Response;
-use coracle_node::upgrade::release::{self, MAX_MANIFEST, Manifest, Signed};
 use flate2::read::MultiGzDecoder;
 use http::StatusCode;
 
@@ -79,7 +79,7 @@ impl Source {
             self.read(name, read)?
                 .with_context(|| format!("{self} has no {name}: an upgrade needs a signed release, not a binary alone"))
         };
-        Signed::new(small(MANIFEST)?, &small("release.json.sig")?)
+        Ok(Signed::new(small(MANIFEST)?, &small("release.json.sig")?)?)
     }
 
     /// The manifest, if the key in the file or else that of this binary has signed it.

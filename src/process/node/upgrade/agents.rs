@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::ordering::Gather;
+use coracle_common::upgrade::Agent;
 
 use super::Upgrader;
 use super::record::Record;
@@ -19,19 +20,6 @@ const RECONNECT_TIME: Duration = Duration::from_secs(40);
 const OFFLINE_TIMEOUT: Duration = Duration::from_secs(70);
 /// Agents that one message names.
 const NAMED: usize = 5;
-
-/// A machine that runs Coracle and is not a server.
-#[derive(Clone, Debug)]
-pub struct Agent {
-    /// Its name.
-    pub name: String,
-    /// It has a tunnel to this server.
-    pub is_connected: bool,
-    /// The API has its Node as Ready.
-    pub is_ready: bool,
-    /// The revision of its Lease, if there are other servers through which it can renew that.
-    pub lease_revision: Option<u64>,
-}
 
 /// Returns the agents of the cluster.
 pub type AgentList = Box<dyn Fn() -> anyhow::Result<Vec<Agent>> + Send + Sync>;

@@ -6,9 +6,8 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use coracle_common::upgrade::release::Binary;
 use ring::digest::{self, SHA256};
-
-use super::release::Binary;
 
 /// `DATA/server/upgrade/binaries`.
 #[derive(Clone, Debug)]

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use coracle_common::instance::Instance;
+use coracle_common::upgrade::release::Binary;
 use nix::unistd::{AccessFlags, access};
 use serde::{Deserialize, Serialize};
 
 use super::binaries::copy_verified;
-use super::release::Binary;
 
 /// Packages and the image write their kind into this file.
 const PACKAGED: &str = "/usr/lib/coracle/packaged";

@@ -3,8 +3,6 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`release`] | the signed description of a release |
-//! | [`protocol`] | the requests of servers, and the state that a machine reports |
 //! | here | [`Upgrader`], which serves them |
 //! | [`binaries`] | the verified binaries in the data directory |
 //! | `installation` | the installed binary, and who owns it |
@@ -19,9 +17,7 @@ pub mod binaries;
 mod contact;
 pub mod guard;
 mod installation;
-pub mod protocol;
 mod record;
-pub mod release;
 #[cfg(test)]
 mod tests;
 pub mod trial;
@@ -34,6 +30,9 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use coracle_apimachinery::release::{CLUSTER_VERSIONS, stamp};
 use coracle_common::findings::{Code, Finding, Findings};
+use coracle_common::upgrade::protocol::{Failure, Request, State};
+use coracle_common::upgrade::release;
+use coracle_common::upgrade::release::{Manifest, Signed};
 use coracle_kubelet::server::upgrade::UpgradeEndpoint;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -42,9 +41,7 @@ use self::agents::AgentList;
 use self::binaries::Binaries;
 use self::contact::Contact;
 use self::installation::Installation;
-use self::protocol::{Failure, Request, State};
 use self::record::{Record, Trial};
-use self::release::{Manifest, Signed};
 use self::trial::Candidate;
 use crate::{process, restart};
 
@@ -317,7 +314,7 @@ impl Upgrader {
     fn verify(&self, release: &Signed) -> anyhow::Result<Manifest> {
         match &self.0.key {
             Some(key) => release.verify(key).context("its binary accepts only releases with its own key"),
-            None => release.parse(),
+            None => Ok(release.parse()?),
         }
     }
 

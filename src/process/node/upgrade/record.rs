@@ -6,11 +6,11 @@ use std::io;
 use std::path::Path;
 
 use anyhow::Context;
+use coracle_common::upgrade::protocol::{Attempt, Failure, Previous};
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
 use super::installation::Installation;
-use super::protocol::{Attempt, Failure, Previous};
 
 const FILE: &str = "state.json";
 

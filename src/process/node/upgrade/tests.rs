@@ -3,13 +3,17 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use super::protocol::Attempt;
-use super::release::tests::signed;
+use coracle_common::upgrade::protocol::Attempt;
+
 use super::*;
 
 struct Machine {
     dir: tempfile::TempDir,
     upgrader: Upgrader,
+}
+
+fn signed(version: &str, content: &[u8]) -> (String, Signed) {
+    release::testing::signed(version, own_architecture(), content)
 }
 
 fn attempt() -> Attempt {

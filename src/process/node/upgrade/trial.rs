@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use coracle_apimachinery::release::{CLUSTER_VERSIONS, stamp};
+use coracle_common::upgrade::protocol::{Attempt, CUT_OFF, Failure, MAX_TIMEOUT, Previous};
+use coracle_common::upgrade::release::Binary;
 
 use super::agents::{self, Awaited};
-use super::protocol::{Attempt, CUT_OFF, Failure, Previous};
 use super::record::{Record, Trial};
-use super::release::Binary;
 use super::{Restart, Upgrader, binaries, guard};
 use crate::{process, restart};
 
@@ -30,8 +30,6 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an agent needs its link to become Ready.
 const LINK_TIME: Duration = Duration::from_secs(30);
 const NOT_DIALLED: &str = "no other server can connect to this one any more";
-/// The longest trial, in seconds.
-pub const MAX_TIMEOUT: u64 = 24 * 60 * 60;
 
 /// The binary to try.
 pub(super) struct Candidate {

@@ -85,7 +85,7 @@ impl Publisher {
     }
 
     pub fn binary_of(release: &str) -> PathBuf {
-        let architecture = coracle_node::upgrade::release::architecture(coracle_kubelet::node::architecture());
+        let architecture = coracle_common::upgrade::release::architecture(coracle_kubelet::node::architecture());
         Path::new(release).join(format!("coracle-linux-{architecture}"))
     }
 

@@ -11,6 +11,8 @@ use super::release::{Binary, Signed};
 
 /// Bytes of a binary in one request.
 pub const CHUNK: u64 = 256 << 10;
+/// The longest trial, in seconds.
+pub const MAX_TIMEOUT: u64 = 24 * 60 * 60;
 /// The largest request, in bytes.
 pub const MAX_REQUEST: usize = 1 << 20;
 

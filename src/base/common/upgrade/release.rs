@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, anyhow, ensure};
 use coracle_apimachinery::release::ClusterVersions;
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
-use rustls_pki_types::SubjectPublicKeyInfoDer;
-use rustls_pki_types::pem::PemObject;
+use rustls::pki_types::SubjectPublicKeyInfoDer;
+use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 
 /// The largest manifest, in bytes.
@@ -16,6 +15,29 @@ const MAX_BINARY: u64 = 1 << 30;
 /// What precedes the point in the SubjectPublicKeyInfo of a P-256 key (RFC 5480).
 const P256_PREFIX: &[u8] =
     b"\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00";
+
+/// Why a release cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum ReleaseError {
+    #[error("release {version} has no binary for {architecture:?}, only for {}", known.join(", "))]
+    NoBinary { version: String, architecture: String, known: Vec<String> },
+    #[error("release.json is not UTF-8")]
+    NotText(#[from] std::string::FromUtf8Error),
+    #[error("the public key is not an ECDSA P-256 key in PEM (-----BEGIN PUBLIC KEY-----)")]
+    Key,
+    #[error("the signature of release.json does not match: the file was changed, or another key signed it")]
+    Signature,
+    #[error("release.json is larger than {MAX_MANIFEST} bytes")]
+    TooLarge,
+    #[error("release.json is invalid")]
+    Invalid(#[from] serde_json::Error),
+    #[error("release.json: version {0:?}: expected a version such as 0.2.0")]
+    Version(String),
+    #[error("release.json: sha256 of {architecture:?}: expected 64 lower-case hexadecimal digits")]
+    Digest { architecture: String },
+    #[error("release.json: size {size} of {architecture:?}: expected 1 to {MAX_BINARY}")]
+    Size { architecture: String, size: u64 },
+}
 
 /// The name of an architecture in a release, from that in a Node.
 pub fn architecture(of_node: &str) -> &str {
@@ -57,10 +79,11 @@ impl Manifest {
     ///
     /// # Errors
     /// The release has none.
-    pub fn binary(&self, architecture: &str) -> anyhow::Result<&Binary> {
-        self.binaries.get(architecture).with_context(|| {
-            let known: Vec<&str> = self.binaries.keys().map(String::as_str).collect();
-            format!("release {} has no binary for {architecture:?}, only for {}", self.version, known.join(", "))
+    pub fn binary(&self, architecture: &str) -> Result<&Binary, ReleaseError> {
+        self.binaries.get(architecture).ok_or_else(|| ReleaseError::NoBinary {
+            version: self.version.clone(),
+            architecture: architecture.to_owned(),
+            known: self.binaries.keys().cloned().collect(),
         })
     }
 }
@@ -70,8 +93,8 @@ impl Signed {
     ///
     /// # Errors
     /// The manifest is not text.
-    pub fn new(manifest: Vec<u8>, signature: &[u8]) -> anyhow::Result<Signed> {
-        let manifest = String::from_utf8(manifest).context("release.json is not UTF-8")?;
+    pub fn new(manifest: Vec<u8>, signature: &[u8]) -> Result<Signed, ReleaseError> {
+        let manifest = String::from_utf8(manifest)?;
         Ok(Signed { manifest, signature: hex::encode(signature) })
     }
 
@@ -79,14 +102,14 @@ impl Signed {
     ///
     /// # Errors
     /// The key is unusable, the signature does not match, or the manifest is invalid.
-    pub fn verify(&self, key: &str) -> anyhow::Result<Manifest> {
+    pub fn verify(&self, key: &str) -> Result<Manifest, ReleaseError> {
         let key = SubjectPublicKeyInfoDer::from_pem_slice(key.as_bytes()).ok();
         let point = key.as_deref().and_then(|key| key.strip_prefix(P256_PREFIX));
-        let point = point.context("the public key is not an ECDSA P-256 key in PEM (-----BEGIN PUBLIC KEY-----)")?;
+        let point = point.ok_or(ReleaseError::Key)?;
         let signature = hex::decode(&self.signature).unwrap_or_default();
-        UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, point).verify(self.manifest.as_bytes(), &signature).map_err(
-            |_| anyhow!("the signature of release.json does not match: the file was changed, or another key signed it"),
-        )?;
+        UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, point)
+            .verify(self.manifest.as_bytes(), &signature)
+            .map_err(|_| ReleaseError::Signature)?;
         self.parse()
     }
 
@@ -94,18 +117,22 @@ impl Signed {
     ///
     /// # Errors
     /// It is invalid.
-    pub fn parse(&self) -> anyhow::Result<Manifest> {
-        ensure!(self.manifest.len() <= MAX_MANIFEST, "release.json is larger than {MAX_MANIFEST} bytes");
-        let manifest: Manifest = serde_json::from_str(&self.manifest).context("release.json is invalid")?;
-        let version = &manifest.version;
-        ensure!(is_version(version), "release.json: version {version:?}: expected a version such as 0.2.0");
+    pub fn parse(&self) -> Result<Manifest, ReleaseError> {
+        if self.manifest.len() > MAX_MANIFEST {
+            return Err(ReleaseError::TooLarge);
+        }
+        let manifest: Manifest = serde_json::from_str(&self.manifest)?;
+        if !is_version(&manifest.version) {
+            return Err(ReleaseError::Version(manifest.version));
+        }
         for (name, Binary { sha256, size }) in &manifest.binaries {
             let is_digest = sha256.len() == 64 && sha256.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-            ensure!(is_digest, "release.json: sha256 of {name:?}: expected 64 lower-case hexadecimal digits");
-            ensure!(
-                (1..=MAX_BINARY).contains(size),
-                "release.json: size {size} of {name:?}: expected 1 to {MAX_BINARY}"
-            );
+            if !is_digest {
+                return Err(ReleaseError::Digest { architecture: name.clone() });
+            }
+            if !(1..=MAX_BINARY).contains(size) {
+                return Err(ReleaseError::Size { architecture: name.clone(), size: *size });
+            }
         }
         Ok(manifest)
     }
@@ -128,21 +155,34 @@ fn numbers(version: &str) -> Option<[u64; 3]> {
     parts.collect::<Option<Vec<u64>>>()?.try_into().ok()
 }
 
-#[cfg(test)]
-pub(super) mod tests {
+/// Releases for tests.
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, reason = "for tests")]
+pub mod testing {
     use rcgen::{KeyPair, SigningKey};
     use serde_json::json;
 
-    use super::*;
+    use coracle_node::upgrade::Signed;
 
-    /// The public key, and a release with this binary for the architecture of the test.
-    pub fn signed(version: &str, content: &[u8]) -> (String, Signed) {
+    /// The public key, and a release with this binary for one architecture.
+    pub fn signed(version: &str, architecture: &str, content: &[u8]) -> (String, Signed) {
         let sha256 = hex::encode(ring::digest::digest(&ring::digest::SHA256, content));
-        let binaries = json!({super::super::own_architecture(): {"sha256": sha256, "size": content.len()}});
+        let binaries = json!({architecture: {"sha256": sha256, "size": content.len()}});
         let manifest = json!({"version": version, "clusterVersions": {"min": 2, "max": 3}, "binaries": binaries});
         let (key, manifest) = (KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), manifest.to_string());
         let signature = key.sign(manifest.as_bytes()).unwrap();
         (key.public_key_pem(), Signed::new(manifest.into_bytes(), &signature).unwrap())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::KeyPair;
+
+    use super::*;
+
+    fn signed(version: &str, content: &[u8]) -> (String, Signed) {
+        testing::signed(version, "amd64", content)
     }
 
     #[test]
