@@ -5,9 +5,8 @@ use std::path::PathBuf;
 
 use coracle_common::findings::Findings;
 use coracle_common::overlay::OverlayBackend;
+use coracle_relay::transport::Relay;
 use ipnet::IpNet;
-
-use crate::relay::Relay;
 
 /// Configuration of the node's network. The node's own pod ranges are not here: they come from `Node.spec.podCIDRs`
 /// after registration.

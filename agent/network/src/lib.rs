@@ -27,7 +27,6 @@
 //! | [`nodes`] | what is kept of Node objects |
 //! | [`overlay`] | routes to the pods of other nodes |
 //! | `perimeter` | who may send into the pod network |
-//! | [`relay`] | datagrams to other nodes through a server |
 //! | [`detours`] | which nodes are reached at their overlay addresses instead of their own |
 //! | `reachability` | which of those nodes respond |
 //! | [`proxy`] | Services and EndpointSlices to nftables |
@@ -85,7 +84,6 @@ pub mod policy;
 pub mod proxy;
 mod reachability;
 pub mod recall;
-pub mod relay;
 mod repair;
 mod routing;
 pub mod scrapers;

@@ -9,7 +9,7 @@ use coracle_apimachinery::metrics::Text;
 use coracle_http::Io;
 use coracle_http::progress::Progress;
 use coracle_kubelet::server::{Body, IngressMetrics, NodeService, answer};
-use coracle_network::relay::Relay;
+use coracle_relay::transport::Relay;
 use coracle_relay::{Client, Connector, INVITATION_PATH};
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode};

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use coracle_relay::transport::{Channel, Relay, Route, Transport};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -15,7 +16,6 @@ use super::*;
 use crate::overlay::encryption::{Policy, Scope};
 use crate::overlay::paths::{Obstacle, Path, PeerPath, Selector};
 use crate::reachability::{PodNetwork, Reachability};
-use crate::relay::{Channel, Relay, Route, Transport};
 use crate::scrapers::Consent;
 
 const NAMES: [&str; 2] = ["n1", "n2"];

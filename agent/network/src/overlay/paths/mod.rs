@@ -31,12 +31,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_relay::transport::{Relay, Route};
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::relay::{Relay, Route};
 pub(crate) use backend::{Backend, View};
 use message::Message;
 pub use report::{Encryption, Obstacle, Path, PeerPath};

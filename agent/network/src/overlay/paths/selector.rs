@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::ordering::Gather;
+use coracle_relay::transport::{Channel, Relay};
 use futures::FutureExt;
 use ipnet::IpNet;
 use tokio::time::Instant;
@@ -22,7 +23,6 @@ use crate::overlay::Input;
 use crate::overlay::encryption::Protection;
 use crate::overlay::plan::overlay_address;
 use crate::reachability::PROBED_MAX;
-use crate::relay::{Channel, Relay};
 
 /// Timers fire at multiples of so many milliseconds, which bounds the turns however many nodes there are.
 const TICK: u64 = 50;

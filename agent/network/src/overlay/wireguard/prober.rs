@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use coracle_relay::transport::{Channel, Relay};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -14,7 +15,6 @@ use super::port::{Flow, Port};
 use super::wire::{Message, Probe};
 use crate::NetworkConfig;
 use crate::overlay::paths::{Backend, Paths, Target, View};
-use crate::relay::{Channel, Relay};
 
 /// Probes the direct paths of relayed peers. Clones share the state.
 #[derive(Debug, Clone)]

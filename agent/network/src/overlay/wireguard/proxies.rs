@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_common::overlay::WIREGUARD_PORT;
+use coracle_relay::transport::{Channel, MAX_DATAGRAM, Relay, Route};
 use coracle_tasks::Task;
 use nix::sys::socket::{setsockopt, sockopt};
 use parking_lot::{Mutex, RwLock};
@@ -21,7 +22,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::peers::Detour;
 use super::port::{FULL_TTL, Flow, Port};
-use crate::relay::{Channel, MAX_DATAGRAM, Relay, Route};
 
 /// How long datagrams may still come through the relay.
 const DRAIN_TIME: Duration = Duration::from_secs(10);

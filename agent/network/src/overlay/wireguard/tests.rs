@@ -6,6 +6,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use coracle_common::overlay::WIREGUARD_PORT;
+use coracle_relay::transport::{Channel, Relay, Route, Transport};
 use tokio::net::UdpSocket;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -14,7 +15,6 @@ use super::peers::Detour;
 use super::port::{FULL_TTL, Flow, Port};
 use super::proxies::Proxies;
 use super::wire::Probe;
-use crate::relay::{Channel, Relay, Route, Transport};
 use crate::tests::{Space, is_root};
 
 struct Recorder(UnboundedSender<(String, Vec<u8>)>);

@@ -22,6 +22,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use coracle_relay::transport::{Channel, Relay};
 use coracle_tasks::Task;
 use ipnet::IpNet;
 use parking_lot::RwLock;
@@ -30,7 +31,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{Backend, Paths, Target, View};
 use crate::NetworkConfig;
 use crate::netlink::route::Mac;
-use crate::relay::{Channel, Relay};
 use port::Port;
 use probes::Probes;
 

@@ -4,6 +4,7 @@ use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
+use coracle_relay::transport::{Channel, MAX_DATAGRAM, Relay};
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, recv, socket};
 use tokio::io::Interest;
@@ -15,7 +16,6 @@ use crate::announce::packet;
 use crate::names;
 use crate::overlay::paths::targets;
 use crate::overlay::probe::set_option;
-use crate::relay::{Channel, MAX_DATAGRAM, Relay};
 
 /// The option of packet(7) that puts a `virtio_net_hdr` before each frame.
 const PACKET_VNET_HDR: i32 = 15;

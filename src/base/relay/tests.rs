@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use coracle_http::Io;
 use coracle_http::progress::Progress;
-use coracle_network::relay::{Channel, MAX_DATAGRAM, Relay, Route};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split};
@@ -14,6 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::connection::IDLE_TIMEOUT;
+use crate::transport::{Channel, MAX_DATAGRAM, Relay, Route};
 use crate::wire::Frame;
 use crate::{Admission, Client, Connector, Hub, Nodes};
 

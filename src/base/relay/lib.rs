@@ -3,6 +3,7 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
+//! | [`transport`] | the datagrams as the overlay uses them |
 //! | `client` | a node's connections to servers, and its route to each peer |
 //! | `search` | which servers are asked for a peer, and when |
 //! | `queue` | the datagrams that wait for one connection, and which of them are dropped |
@@ -27,6 +28,7 @@ mod queue;
 mod search;
 #[cfg(test)]
 mod tests;
+pub mod transport;
 mod window;
 pub mod wire;
 

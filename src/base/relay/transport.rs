@@ -1,6 +1,6 @@
 //! The relay as the overlay uses it: unreliable datagrams between nodes, addressed by node name.
 //!
-//! The agent provides the [`Transport`], which carries them through a server.
+//! The [`Client`](crate::Client) is the [`Transport`], which carries them through a server.
 
 use std::fmt;
 use std::net::IpAddr;

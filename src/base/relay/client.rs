@@ -11,7 +11,6 @@ use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::ordering::Order;
 use coracle_http::Io;
 use coracle_http::progress::Progress;
-use coracle_network::relay::{Channel, Relay, Route, Transport};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -21,6 +20,7 @@ use tokio::time::{Instant, sleep};
 use crate::connection::{Connection, IDLE_TIMEOUT};
 use crate::metrics::CLIENT;
 use crate::search::{SEARCH_PERIOD, Search};
+use crate::transport::{Channel, Relay, Route, Transport};
 use crate::wire::Frame;
 
 /// How often searches advance.

@@ -7,10 +7,10 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use coracle_network::relay::Channel;
 use tokio::time::Instant;
 
 use crate::metrics::Metrics;
+use crate::transport::Channel;
 
 const MAX_BYTES: usize = 1 << 20;
 /// While all queues together exceed this, each is limited to [`MIN_BYTES`].
