@@ -9,11 +9,12 @@ use super::service_account::{ServiceAccountTokens, TokenError};
 use super::webhooks::token::TokenWebhook;
 use super::{Identity, UserInfo, jwt, x509};
 use coracle_apimachinery::clock;
+use coracle_http::bearer::{Malformed, bearer_token};
 use coracle_http::places::network;
 use coracle_storage::objects::Objects;
 use coracle_tasks::fair::Owner;
 use coracle_webhook::Dialer;
-use http::{HeaderMap, HeaderValue, header};
+use http::HeaderMap;
 use parking_lot::RwLock;
 use rustls_pki_types::CertificateDer;
 use std::net::IpAddr;
@@ -22,8 +23,6 @@ use std::time::SystemTime;
 
 /// The only paths that answer a caller without credentials (with their sub-paths), unless others are configured.
 const ANONYMOUS_PATHS: [&str; 4] = ["/livez", "/readyz", "/healthz", "/version"];
-/// Bearer token of a browser's WebSocket, which cannot set headers.
-const WEBSOCKET_TOKEN: &str = "base64url.bearer.authorization.k8s.io.";
 
 /// What the TLS handshake brought along, judged once per connection.
 #[derive(Clone, Debug)]
@@ -184,7 +183,7 @@ impl Authenticator {
         {
             return Ok(Identity::authenticated(user.clone()));
         }
-        match bearer_token(headers)? {
+        match bearer_token(headers).map_err(|Malformed| Unauthenticated::Invalid)? {
             Some(token) => {
                 // The user is known only afterwards.
                 let sender = Owner::of_address(network(address));
@@ -284,48 +283,6 @@ fn is_anonymous_path(path: &str) -> bool {
     })
 }
 
-/// The token of `Authorization: Bearer` or of the WebSocket sub-protocol. A header that is there but is no bearer token (Basic,
-/// say) is a wrong credential, not a missing one.
-pub fn bearer_token(headers: &HeaderMap) -> Result<Option<String>, Unauthenticated> {
-    if let Some(value) = headers.get(header::AUTHORIZATION) {
-        let text = value.to_str().map_err(|_| Unauthenticated::Invalid)?;
-        let (scheme, token) = text.trim().split_once(' ').ok_or(Unauthenticated::Invalid)?;
-        let token = token.trim();
-        if !scheme.eq_ignore_ascii_case("bearer") || token.is_empty() {
-            return Err(Unauthenticated::Invalid);
-        }
-        return Ok(Some(token.to_owned()));
-    }
-    let is_upgrade = headers.get(header::UPGRADE).is_some_and(|u| u.as_bytes().eq_ignore_ascii_case(b"websocket"));
-    if !is_upgrade {
-        return Ok(None);
-    }
-    let protocols = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|value| value.to_str().ok());
-    for protocol in protocols.flat_map(|value| value.split(',')) {
-        if let Some(encoded) = protocol.trim().strip_prefix(WEBSOCKET_TOKEN) {
-            use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-            let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| Unauthenticated::Invalid)?;
-            return String::from_utf8(bytes).map(Some).map_err(|_| Unauthenticated::Invalid);
-        }
-    }
-    Ok(None)
-}
-
-/// Takes the credential out of a request, so that nobody finds it whom the request goes on to.
-pub fn remove_credential(headers: &mut HeaderMap) {
-    headers.remove(header::AUTHORIZATION);
-    let offered = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|value| value.to_str().ok());
-    let offered: Vec<&str> = offered.flat_map(|value| value.split(',')).map(str::trim).collect();
-    let others = offered.iter().filter(|protocol| !protocol.starts_with(WEBSOCKET_TOKEN));
-    let others = others.copied().collect::<Vec<&str>>();
-    if others.len() == offered.len() {
-        return;
-    }
-    let others = HeaderValue::from_str(&others.join(", ")).ok().filter(|others| !others.is_empty());
-    headers.remove(header::SEC_WEBSOCKET_PROTOCOL);
-    headers.extend(others.map(|others| (header::SEC_WEBSOCKET_PROTOCOL, others)));
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -355,7 +312,7 @@ mod tests {
     fn authorization(value: &str) -> HeaderMap {
         let mut headers = HeaderMap::new();
         if !value.is_empty() {
-            headers.insert(header::AUTHORIZATION, value.parse().unwrap());
+            headers.insert(http::header::AUTHORIZATION, value.parse().unwrap());
         }
         headers
     }
@@ -408,18 +365,6 @@ mod tests {
         let name = Ok("system:serviceaccount:a:sa".to_owned());
         assert_eq!(ask(&PeerCertificate::None, &format!("Bearer {token}")), name);
         assert_eq!(ask(&PeerCertificate::Rejected, &format!("bearer  {token}")), name);
-    }
-
-    #[test]
-    fn no_credential_goes_on_with_a_request() {
-        let mut headers = authorization("Bearer x");
-        headers.append(header::SEC_WEBSOCKET_PROTOCOL, "v5.channel.k8s.io".parse().unwrap());
-        headers.append(header::SEC_WEBSOCKET_PROTOCOL, format!("{WEBSOCKET_TOKEN}eA, chat").parse().unwrap());
-        remove_credential(&mut headers);
-        assert_eq!(
-            (headers.len(), &headers[header::SEC_WEBSOCKET_PROTOCOL]),
-            (1, &"v5.channel.k8s.io, chat".parse().unwrap())
-        );
     }
 
     #[test]

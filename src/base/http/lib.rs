@@ -22,9 +22,11 @@
 //! | [`connect`] | from a URL to a stream: TCP, proxy tunnels, TLS |
 //! | [`pool`] | a client for URLs that keeps its connections |
 //! | [`kubeconfig_file`], [`kubeconfig`] | the entries of kubeconfig files; the server, trust and credential of a context |
+//! | [`bearer`] | the bearer token of a request |
 #![forbid(unsafe_code)]
 
 pub mod addresses;
+pub mod bearer;
 pub mod client;
 pub mod connect;
 mod executor;

@@ -11,6 +11,8 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Message, Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Utf8Bytes};
 
+use crate::bearer::WEBSOCKET_TOKEN;
+
 /// Messages in both directions.
 pub trait Messages: Stream<Item = Result<Message, Error>> + Sink<Message, Error = Error> + Send + Unpin {}
 
@@ -40,9 +42,6 @@ pub fn is_wanted(headers: &HeaderMap) -> bool {
     says(header::UPGRADE, "websocket") && says(header::CONNECTION, "upgrade")
 }
 
-/// A browser's bearer token, which travels as a sub-protocol but is none.
-const TOKEN: &str = "base64url.bearer.authorization.k8s.io.";
-
 /// The sub-protocols that the client offers, in its order.
 #[must_use]
 pub fn offers(headers: &HeaderMap) -> Vec<&str> {
@@ -51,7 +50,7 @@ pub fn offers(headers: &HeaderMap) -> Vec<&str> {
         .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(',').map(str::trim))
-        .filter(|offer| !offer.is_empty() && !offer.starts_with(TOKEN))
+        .filter(|offer| !offer.is_empty() && !offer.starts_with(WEBSOCKET_TOKEN))
         .collect()
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
-use coracle_auth::authn::bearer_token;
+use coracle_http::bearer::bearer_token;
 use coracle_http::places::{ConnectionSlot, Rank};
 use coracle_http::server::respond as response;
 use http::{Method, Request, Response, StatusCode};

@@ -22,7 +22,7 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::PREFER_MINIMAL;
 use coracle_apimachinery::clock;
 use coracle_apimachinery::status::Status;
-use coracle_auth::authn::{self, KeyChanges, Unauthenticated};
+use coracle_auth::authn::{KeyChanges, Unauthenticated};
 use coracle_auth::identity::SYSTEM_ANONYMOUS;
 use coracle_auth::pki::{PkiError, ServerLeaf};
 use coracle_auth::token_nodes::TokenNodes;
@@ -519,7 +519,7 @@ impl Gate {
             return Err(refused(Status::too_large(format_args!("limit is {MAX_BODY}"))));
         }
         // The credential has done its work; nothing behind this gate can leak it.
-        authn::remove_credential(request.headers_mut());
+        coracle_http::bearer::remove_credential(request.headers_mut());
         request.extensions_mut().insert(identity);
         Ok(())
     }
