@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
 
-/// The cluster versions that this binary can serve. Version 2 has no record: it is that of every cluster that predates them.
-pub const CLUSTER_VERSIONS: ClusterVersions = ClusterVersions { min: 2, max: 6 };
+/// The cluster versions that this binary can serve. A server migrates the data of an earlier one before it serves it.
+pub const CLUSTER_VERSIONS: ClusterVersions = ClusterVersions { min: 5, max: 6 };
 /// The path of a node's HTTP service by which servers upgrade it. The API server never proxies it.
 pub const UPGRADE_PATH: &str = "/coracle/upgrade";
 
@@ -58,9 +58,6 @@ pub struct ClusterVersions {
 }
 
 impl ClusterVersions {
-    /// Those of a binary that reports none.
-    pub const UNREPORTED: Self = Self { min: 2, max: 2 };
-
     /// Whether the range has this version.
     #[must_use]
     pub fn contains(self, version: u32) -> bool {

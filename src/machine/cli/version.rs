@@ -69,7 +69,7 @@ mod tests {
         let expected = serde_json::json!({
             "version": env!("CARGO_PKG_VERSION"),
             "kubernetesVersion": GIT_VERSION,
-            "clusterVersions": {"min": 2, "max": 6},
+            "clusterVersions": {"min": 5, "max": 6},
         });
         assert_eq!(serde_json::to_value(versions()).unwrap(), expected);
     }

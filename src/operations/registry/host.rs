@@ -34,9 +34,6 @@ pub trait Host: Send + Sync {
     /// The size that the administrator has set under a key of the namespaces' limits.
     fn configured_limit(&self, key: &str) -> Result<Option<u64>, Status>;
 
-    /// Passes if the cluster has at least [`CLUSTER_VERSION`](crate::CLUSTER_VERSION).
-    fn require_version(&self) -> BoxFuture<'_, Result<(), Status>>;
-
     /// Makes the nodes delete their copies of removed images, and returns what stays of this namespace's.
     fn remove_copies<'a>(&'a self, namespace: &'a str, is_purge: bool) -> BoxFuture<'a, Result<Copies, Status>>;
 }

@@ -75,8 +75,6 @@ use crate::error::{Error, Result};
 
 /// The registry's folder, in the data directory.
 pub const FOLDER: &str = "server/images";
-/// The cluster version that pushing needs. Earlier releases would neither serve nor collect the records.
-pub const CLUSTER_VERSION: u32 = 5;
 
 /// Uploads and downloads that a server runs at once. Each holds about 1 MiB.
 const TRANSFERS: usize = 128;

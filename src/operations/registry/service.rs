@@ -85,9 +85,6 @@ impl Registry {
         if route.target != Target::Listing {
             space.check_repository(route.repository)?;
         }
-        if !is_read {
-            self.host.require_version().await?;
-        }
         let call = Call {
             space,
             repository: route.repository.to_owned(),

@@ -56,10 +56,6 @@ impl Host for FakeHost {
         Ok(self.1.lock().limits.get(key).copied())
     }
 
-    fn require_version(&self) -> BoxFuture<'_, Result<(), Status>> {
-        Box::pin(async { Ok(()) })
-    }
-
     fn remove_copies<'a>(&'a self, _: &'a str, _: bool) -> BoxFuture<'a, Result<Copies, Status>> {
         Box::pin(async { Ok(Copies::default()) })
     }

@@ -1,6 +1,6 @@
 //! The cluster version: the formats that every server is known to understand.
 //!
-//! A record or message that an earlier binary would misread is written only after [`require`] has passed. The version never falls,
+//! A record or message that an earlier binary would misread is written only once [`current`] allows it. The version never falls,
 //! and it rises only when all servers are ready, all support the new one, and the time to roll back has passed. Until then every
 //! machine can return to its previous binary without losing a write.
 
@@ -12,7 +12,6 @@ use coracle_apimachinery::release::{CLUSTER_VERSIONS, ClusterVersions};
 use coracle_apimachinery::status::Status;
 use coracle_raft::Node;
 use coracle_store::{Op, Store, Txn};
-use http::StatusCode;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +20,8 @@ pub const RECORD: &str = "/coracle/upgrade/cluster-version";
 /// How long the version stays after all servers support a newer one, unless the upgrade names another time.
 pub const ROLLBACK_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// The version of a cluster that has no record.
+const UNRECORDED: u32 = 2;
 /// How often the rest of the window is stored. A change of leader extends it by at most this.
 const COUNT_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -66,7 +67,7 @@ impl Record {
     /// It cannot be read.
     pub fn read(store: &Store) -> anyhow::Result<(Record, u64)> {
         match store.get(RECORD.as_bytes())? {
-            None => Ok((Record::at(ClusterVersions::UNREPORTED.max), 0)),
+            None => Ok((Record::at(UNRECORDED), 0)),
             Some(row) => {
                 Ok((serde_json::from_slice(&row.value).context("read the cluster version")?, row.mod_revision))
             }
@@ -102,35 +103,13 @@ impl Record {
     }
 }
 
-/// The version as this server's store has it. It may lag, which errs on the safe side.
+/// The version as this server's store has it, or as the [migration](crate::migration) will leave it. It may lag, which errs on the
+/// safe side.
 ///
 /// # Errors
 /// The record cannot be read.
 pub fn current(node: &Node) -> Result<u32, Status> {
-    Record::read(node.store()).map(|(record, _)| record.version).map_err(Status::internal)
-}
-
-/// Passes once the cluster has at least `version`. `what` names the feature, as the subject of a sentence.
-///
-/// # Errors
-/// 409 while the version is lower, 503 when that cannot be confirmed without a leader.
-pub async fn require(node: &Node, version: u32, what: &str) -> Result<(), Status> {
-    if current(node)? >= version {
-        return Ok(());
-    }
-    node.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let (record, _) = Record::read(node.store()).map_err(Status::internal)?;
-    if record.version >= version {
-        return Ok(());
-    }
-    let remedy = match record.rises_at {
-        Some(end) => {
-            format!("it rises at {end:.0}, or now with `coracle upgrade --finalize`, which rules out a rollback")
-        }
-        None => "upgrade every server, then run `coracle upgrade --finalize`, which rules out a rollback".to_owned(),
-    };
-    let why = format!("{what} needs cluster version {version}, and this cluster has {}: {remedy}", record.version);
-    Err(Status::new(StatusCode::CONFLICT, "Conflict", why))
+    Record::read(node.store()).map(|(record, _)| record.version.max(CLUSTER_VERSIONS.min)).map_err(Status::internal)
 }
 
 /// Gives a cluster that was just created the newest version.
@@ -142,13 +121,13 @@ pub async fn initialize(node: &Node) -> anyhow::Result<()> {
     node.txn(Txn { then, ..Txn::default() }).await.map(drop).context("store the cluster version")
 }
 
-/// Fails unless this binary supports the version in the store.
+/// Fails unless this binary supports the version in the store, or can migrate it.
 ///
 /// # Errors
 /// It does not, or the record cannot be read.
 pub fn check_own(store: &Store) -> anyhow::Result<()> {
     let (record, _) = Record::read(store)?;
-    if let Some(why) = mismatch(record.version, CLUSTER_VERSIONS) {
+    if let Some(why) = mismatch(record.version.max(CLUSTER_VERSIONS.min), CLUSTER_VERSIONS) {
         bail!("{why}");
     }
     Ok(())
@@ -206,9 +185,9 @@ mod tests {
 
     #[test]
     fn a_binary_serves_only_the_versions_that_it_knows() {
-        assert_eq!(mismatch(2, CLUSTER_VERSIONS), None);
+        assert_eq!(mismatch(5, CLUSTER_VERSIONS), None);
         assert!(
-            mismatch(3, ClusterVersions::UNREPORTED)
+            mismatch(3, ClusterVersions { min: 2, max: 2 })
                 .unwrap()
                 .contains("version 3, and this server's binary supports 2:")
         );

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::ordering::Gather;
-use coracle_apimachinery::release::{CLUSTER_VERSIONS, ClusterVersions, stamp};
+use coracle_apimachinery::release::{CLUSTER_VERSIONS, stamp};
 use coracle_apimachinery::status::Status;
 use coracle_common::upgrade::protocol::Request;
 use coracle_store::{WatchRequest, prefix_end};
@@ -68,11 +68,7 @@ pub async fn run(machines: Machines) {
 /// What each server supports, for the cluster version.
 pub fn support(servers: &[Observed]) -> Vec<Support> {
     let of = |one: &Observed| {
-        let newest = match &one.state {
-            Ok(state) => Some(state.cluster_versions.max),
-            Err(Fault::TooOld) => Some(ClusterVersions::UNREPORTED.max),
-            Err(_) => None,
-        };
+        let newest = one.state.as_ref().ok().map(|state| state.cluster_versions.max);
         Support { newest, is_ready: one.is_serving() }
     };
     servers.iter().map(of).collect()

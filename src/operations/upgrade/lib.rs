@@ -11,6 +11,7 @@
 //! | [`step`] | the next step of a plan (pure) |
 //! | [`leader`] | the loop that takes it, and that raises the cluster version |
 //! | [`cluster_version`] | the formats that all servers understand |
+//! | [`migration`] | the rise of a cluster that is older than this binary serves |
 //! | [`machines`] | requests to servers and agents, and the copying of binaries |
 //! | [`host`] | what the server provides: requests to its peers, and a snapshot |
 //! | [`view`] | what commands show |
@@ -23,6 +24,7 @@ pub mod host;
 pub mod leader;
 pub mod machines;
 pub mod metrics;
+pub mod migration;
 pub mod plan;
 pub mod preflight;
 pub mod step;

@@ -267,9 +267,9 @@ fn an_agent_that_is_reconnecting_or_on_trial_is_awaited_for_a_while() {
 #[test]
 fn every_obstacle_is_named_before_anything_begins() {
     let mut world = World::of("s1 s2 s3 a1 a2 a3 a4");
-    assert!(world.preflight(NEW, 2).obstacles.is_empty() && world.preflight(OLD, 2).architectures.is_empty());
-    assert!(world.preflight("0.0.9", 2).obstacles[0].contains("--allow-downgrade"));
-    assert!(world.preflight(NEW, 1).obstacles[0].contains("release in between"));
+    assert!(world.preflight(NEW, 5).obstacles.is_empty() && world.preflight(OLD, 5).architectures.is_empty());
+    assert!(world.preflight("0.0.9", 5).obstacles[0].contains("--allow-downgrade"));
+    assert!(world.preflight(NEW, 4).obstacles[0].contains("release in between"));
     assert!(world.preflight(NEW, CLUSTER_VERSIONS.max + 1).obstacles[0].contains("cannot read this cluster's data"));
     for name in ["s2", "a1", "a2"] {
         world.unplug(name);
@@ -277,21 +277,38 @@ fn every_obstacle_is_named_before_anything_begins() {
     world.find("a2").machine.architecture = Some("armv7".to_owned());
     world.find("a3").state = Err(Fault::TooOld);
     world.state("a4").obstacle = Some("it belongs to a package".to_owned());
-    let result = world.preflight(NEW, 2);
+    let result = world.preflight(NEW, 5);
     let expected = ["s2: unreachable", "a2: release 0.2.0 has no binary", "a3: its version has no", "a4: it belongs"];
     assert_eq!(result.obstacles.len(), expected.len(), "{result:?}");
     assert!(result.obstacles.iter().zip(expected).all(|(text, start)| text.starts_with(start)), "{result:?}");
     assert_eq!(result.warnings, ["a1 is upgraded later: unreachable: timeout"]);
-    assert!(World::of("s1 s2").preflight(NEW, 2).warnings[0].contains("the API pauses"));
+    assert!(World::of("s1 s2").preflight(NEW, 5).warnings[0].contains("the API pauses"));
 }
 
 #[test]
 fn a_rollback_is_refused_after_the_cluster_version_has_risen() {
     let mut world = World::of("s1");
     world.run();
-    world.state("s1").previous.as_mut().unwrap().cluster_versions = ClusterVersions::UNREPORTED;
-    assert_eq!(preflight::rollback(NEW, 2, &world.machines), None);
-    assert!(preflight::rollback(NEW, 3, &world.machines).unwrap().contains("has risen to 3, and 0.1.0 supports 2"));
+    world.state("s1").previous.as_mut().unwrap().cluster_versions = ClusterVersions { min: 2, max: 5 };
+    assert_eq!(preflight::rollback(NEW, 5, &world.machines), None);
+    assert!(
+        preflight::rollback(NEW, 6, &world.machines).unwrap().contains("has risen to 6, and 0.1.0 supports 2 to 5")
+    );
+}
+
+#[test]
+fn a_migration_waits_for_every_server_and_refuses_an_earlier_binary() {
+    let mut world = World::of("s1 s2 s3");
+    let check = |world: &World| crate::migration::check_servers(3, &world.machines).map_err(|error| error.to_string());
+    assert_eq!(check(&world), Ok(None));
+    world.unplug("s2");
+    assert!(check(&world).unwrap().unwrap().starts_with("start s2 with this release"));
+    for max in [4, 5] {
+        world.state("s3").cluster_versions = ClusterVersions { min: 2, max };
+        assert!(check(&world).unwrap_err().contains("s3 still has an earlier binary: stop all servers"));
+    }
+    world.find("s3").state = Err(Fault::TooOld);
+    assert!(check(&world).unwrap_err().contains("s3 still has an earlier binary"));
 }
 
 #[test]

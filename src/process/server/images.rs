@@ -9,8 +9,7 @@ use coracle_apiserver::ApiServer;
 use coracle_apiserver::nodes::image_copies;
 use coracle_apiserver::transport::protocols::Protocols;
 use coracle_common::cluster_images::{Copies, REMOVED_PATH};
-use coracle_registry::{CLUSTER_VERSION, FOLDER, Host, PEER_PREFIX, Registry, Server};
-use coracle_upgrade::cluster_version;
+use coracle_registry::{FOLDER, Host, PEER_PREFIX, Registry, Server};
 use futures::future::{BoxFuture, FutureExt};
 use http::{Request, Response};
 
@@ -49,10 +48,6 @@ impl Host for ServerHost {
 
     fn configured_limit(&self, key: &str) -> Result<Option<u64>, Status> {
         coracle_apiserver::footprint::configured(self.cluster.node.store(), key).map_err(Status::internal)
-    }
-
-    fn require_version(&self) -> BoxFuture<'_, Result<(), Status>> {
-        cluster_version::require(&self.cluster.node, CLUSTER_VERSION, "pushing an image").boxed()
     }
 
     fn remove_copies<'a>(&'a self, namespace: &'a str, is_purge: bool) -> BoxFuture<'a, Result<Copies, Status>> {

@@ -12,7 +12,6 @@ use coracle_auth::identity::SYSTEM_AUTHENTICATED;
 use coracle_auth::pki::files::{self, TokenKubeconfig};
 use coracle_auth::pki::user_tokens::{Grant, MAX_NAMES, MAX_TTL, NewToken};
 use coracle_auth::pki::{ClusterKeys, PkiError, record};
-use coracle_upgrade::cluster_version;
 use http::StatusCode;
 use jiff::Timestamp;
 use rustls_pki_types::ServerName;
@@ -24,8 +23,6 @@ use super::{api_address, revocation};
 
 /// A name in every serving certificate, against which clients verify a server that they reach under an unlisted name.
 pub const TLS_SERVER_NAME: &str = "kubernetes";
-/// The cluster version from which every server accepts the tokens and keeps them in the record.
-const CLUSTER_VERSION: u32 = 3;
 /// The cluster's name in the file unless one is configured: `default` would collide with other clusters on a laptop.
 const CLUSTER_NAME: &str = "coracle";
 
@@ -89,13 +86,12 @@ pub struct Revoked {
 /// Issues a kubeconfig. Every reachable server accepts it when this returns.
 ///
 /// # Errors
-/// 400 for an invalid request; 409 during an upgrade or `rotate-ca --now`, or when the list is full.
+/// 400 for an invalid request; 409 during `rotate-ca --now`, or when the list is full.
 pub async fn issue(admin: &Admin, request: IssueRequest) -> Result<Issued, Status> {
     let grant = check(&request, clock::timestamp()).map_err(Status::bad_request)?;
     let server = request.server.unwrap_or_else(|| default_url(admin));
     let (server, host) = parse_server(&server, admin.settings.port).map_err(Status::bad_request)?;
     let cluster = &admin.cluster;
-    cluster_version::require(&cluster.node, CLUSTER_VERSION, "coracle kubeconfig").await?;
     let token = NewToken::generate().map_err(Status::internal)?;
     change(cluster, |keys| match keys.rotation.as_ref().is_some_and(|rotation| rotation.early) {
         true => Err(PkiError::Rotating),

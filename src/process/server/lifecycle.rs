@@ -181,13 +181,16 @@ impl Server {
         let listen = Critical::ApiListener.run(Box::pin(listener.serve(service, shutdown.clone())));
         let mut tasks = vec![("listener", coracle_tasks::spawn(listen)), ("offers", coracle_tasks::spawn(offering))];
         let running = Running { settings, cluster, security, api, hub, readiness, shutdown };
+        let machines = admin.machines.clone();
         running.start_upkeep(admin, &mut tasks);
         running.start_background(&restart, &mut tasks);
         let (raised, (failing, failed)) = (running.clone(), oneshot::channel());
         tasks.push((
             "start",
             coracle_tasks::spawn(Critical::ServerStart.run(Box::pin(async move {
-                match Box::pin(raised.shutdown.clone().run_until_cancelled(raised.raise(begin, restart))).await {
+                match Box::pin(raised.shutdown.clone().run_until_cancelled(raised.raise(begin, machines, restart)))
+                    .await
+                {
                     None => {}
                     Some(Ok(tasks)) => drop(futures::future::join_all(tasks).await),
                     Some(Err(error)) => drop(failing.send(error)),

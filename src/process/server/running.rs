@@ -14,7 +14,8 @@ use coracle_system_controllers::{
     aggregation, api_endpoints, flow_objects, housekeeping, manifests, metrics_services, token_secrets,
 };
 use coracle_tasks::{Critical, Supervisor, Task};
-use coracle_upgrade::cluster_version;
+use coracle_upgrade::machines::Machines;
+use coracle_upgrade::migration;
 use futures::future::{BoxFuture, FutureExt};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -73,7 +74,12 @@ impl Running {
         });
         spawn("rejoin", Task::ClusterKeys.until(stop).about("rejoin"), |_, admin| rotation::missed::run(admin).boxed());
         spawn("rotation", Task::KeyRotation.observing(stop), |this, admin| {
-            rotation::run(admin, this.shutdown.clone()).boxed()
+            let stop = this.shutdown.clone();
+            Box::pin(async move {
+                if stop.run_until_cancelled(migration::until_done(admin.cluster.node.store())).await.is_some() {
+                    rotation::run(admin, stop).await;
+                }
+            })
         });
         spawn("upgrade", Task::Upgrade.until(stop), |this, admin| {
             upgrade_host::run(admin.machines, this.readiness.clone()).boxed()
@@ -82,7 +88,12 @@ impl Running {
             let resolver = Resolver::new(settings.node.resolv_conf);
             peering::stay_known(cluster, settings.data_dir, resolver, settings.server, this.shutdown.clone()).boxed()
         });
-        spawn("state hash", Task::StateHash.until(stop), |_, admin| crate::divergence::run(admin).boxed());
+        spawn("state hash", Task::StateHash.until(stop), |_, admin| {
+            Box::pin(async move {
+                migration::until_done(admin.cluster.node.store()).await;
+                crate::divergence::run(admin).await;
+            })
+        });
         spawn("recovery", Task::Recovery.observing(stop), |this, admin| {
             crate::recovery::rivals::run(admin, this.shutdown.clone()).boxed()
         });
@@ -190,6 +201,7 @@ impl Running {
     pub(crate) async fn raise(
         self,
         begin: std::time::Instant,
+        machines: Machines,
         restart: Arc<watch::Sender<Option<RestartAction>>>,
     ) -> anyhow::Result<Vec<tokio::task::JoinHandle<()>>> {
         let Running { settings, cluster, security, api, readiness, shutdown, .. } = self;
@@ -201,8 +213,7 @@ impl Running {
             readiness.waiting.send_replace(Some(dispute::REFUSAL.to_owned()));
             dispute::closed(&cluster).await;
         }
-        startup::open_api(&api, &cluster, &readiness).await;
-        cluster_version::check_own(cluster.node.store())?;
+        startup::open_api(&api, &cluster, &machines, &readiness).await?;
         if settings.is_witness {
             startup::register_witness(&cluster, &readiness).await;
         }

@@ -19,6 +19,8 @@ use coracle_raft::MembershipStatus;
 use coracle_status::member_health;
 use coracle_system_controllers::api_endpoints::{self, Absence};
 use coracle_system_controllers::{flow_objects, server_aliases};
+use coracle_upgrade::machines::Machines;
+use coracle_upgrade::{cluster_version, migration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -94,16 +96,33 @@ impl Readiness {
     }
 }
 
-/// Returns once the API is open: what this server's store holds is known to be the newest.
-pub async fn open_api(api: &ApiServer, cluster: &Cluster, readiness: &Readiness) {
+/// Opens the API once what this server's store holds is known to be the newest, and to have a version that this binary serves.
+///
+/// # Errors
+/// The cluster is too new, or cannot be migrated.
+pub async fn open_api(
+    api: &ApiServer,
+    cluster: &Cluster,
+    machines: &Machines,
+    readiness: &Readiness,
+) -> anyhow::Result<()> {
     readiness.wait_for("waiting for a leader");
-    super::holder::active(&cluster.node).await;
-    let mut retry = Backoff::new(RETRY.0, RETRY.1);
-    while let Err(error) = cluster.node.read_barrier().await {
-        tracing::debug!(%error, "no leader yet");
-        tokio::time::sleep(retry.delay()).await;
+    let caught_up = async {
+        super::holder::active(&cluster.node).await;
+        let mut retry = Backoff::new(RETRY.0, RETRY.1);
+        while let Err(error) = cluster.node.read_barrier().await {
+            tracing::debug!(%error, "no leader yet");
+            tokio::time::sleep(retry.delay()).await;
+        }
+    };
+    tokio::select! {
+        () = caught_up => {}
+        refusal = Box::pin(migration::find_incompatible(machines)) => return Err(refusal.into()),
     }
+    cluster_version::check_own(cluster.node.store())?;
+    Box::pin(migration::run(machines, |why| readiness.wait_for(why))).await?;
     api.open();
+    Ok(())
 }
 
 /// Makes the system namespaces, which everything else needs.

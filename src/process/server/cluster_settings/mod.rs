@@ -163,18 +163,6 @@ pub async fn reconcile(cluster: &Cluster, settings: &Settings) -> anyhow::Result
         if stored.as_ref() == Some(&wanted) {
             break wanted;
         }
-        // An earlier version would neither announce the address nor keep it when it rewrites the record.
-        let had_api_address = stored.as_ref().is_some_and(|stored| !stored.api_address.is_empty());
-        if !wanted.api_address.is_empty() && !had_api_address && !cluster.is_alone() {
-            let required = coracle_upgrade::cluster_version::require(&cluster.node, 3, "--api-address").await;
-            required.map_err(|status| anyhow::anyhow!("{}", status.message()))?;
-        }
-        // An earlier version cannot read the record with this backend, so not even a single server could go back.
-        if wanted.flannel_backend == OverlayBackend::WireguardNative {
-            let required =
-                coracle_upgrade::cluster_version::require(&cluster.node, 3, "--flannel-backend wireguard-native").await;
-            required.map_err(|status| anyhow::anyhow!("{}", status.message()))?;
-        }
         let key = Bytes::from_static(RECORD.as_bytes());
         let txn = Txn {
             compare: vec![Compare::ModRevision { key: key.clone(), equals: revision }],

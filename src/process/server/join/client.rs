@@ -80,7 +80,7 @@ pub enum JoinError {
         source: RequestError,
     },
     /// What it sent cannot be used.
-    #[error("cannot parse the response of --server {0}; does it run the same version?")]
+    #[error("cannot parse the response of --server {0}; if it runs an earlier version, upgrade the cluster first")]
     Answer(String),
     /// The keys cannot be kept.
     #[error("saving the cluster's keys")]

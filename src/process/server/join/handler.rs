@@ -9,7 +9,6 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::clock;
 use coracle_apimachinery::names;
-use coracle_apimachinery::release::ClusterVersions;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::transport::protocols::{self, UnauthenticatedHandler};
 use coracle_auth::PeerCertificate;
@@ -226,7 +225,11 @@ impl JoinHandler {
     }
 
     async fn server(&self, request: ServerRequest, source: SocketAddr) -> Result<ServerResponse, Status> {
-        let supported = request.cluster_versions.unwrap_or(ClusterVersions::UNREPORTED);
+        let Some(supported) = request.cluster_versions else {
+            let why =
+                "this server's binary is too old for the cluster: install the release that the cluster's servers run";
+            return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
+        };
         if let Some(why) = cluster_version::mismatch(cluster_version::current(&self.cluster.node)?, supported) {
             return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
         }

@@ -47,7 +47,7 @@ pub struct ServerResponse {
     pub members: Vec<Member>,
     /// What all servers share.
     pub settings: Agreement,
-    /// How the responding server reaches each member; earlier versions do not report it.
-    #[serde(default)]
+    /// How the responding server reaches each member. The oldest binaries accept a server of any version, and send none.
+    /// Their response must not parse, so that this server ends before it can become a voter.
     pub listings: Vec<Listing>,
 }
