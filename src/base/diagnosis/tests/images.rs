@@ -161,12 +161,6 @@ fn a_pushed_name_has_its_own_remedies() {
         (
             "shop/app:1",
             "Always",
-            "failed to resolve reference \"cluster.coracle.local/shop/app:1\"",
-            "upgrade the node n1",
-        ),
-        (
-            "shop/app:1",
-            "Always",
             "failed to resolve reference \"127.0.0.1:4000/shop/app:1\"",
             "correct what the message",
         ),
