@@ -4,6 +4,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`child`] | the environment of the programs that Coracle runs |
+//! | [`cluster_client`] | the client of commands for the API server of a kubeconfig's context |
 //! | [`cluster_images`] | the names and the protocol of the images that are pushed to the cluster |
 //! | [`deleted_pods`] | the protocol for the logs of deleted pods |
 //! | [`dns`] | DNS messages, and name resolution without the C library |
@@ -32,6 +33,7 @@
 #![forbid(unsafe_code)]
 
 pub mod child;
+pub mod cluster_client;
 pub mod cluster_images;
 pub mod deleted_pods;
 pub mod dns;

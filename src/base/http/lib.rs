@@ -23,6 +23,7 @@
 //! | [`pool`] | a client for URLs that keeps its connections |
 //! | [`kubeconfig_file`], [`kubeconfig`] | the entries of kubeconfig files; the server, trust and credential of a context |
 //! | [`bearer`] | the bearer token of a request |
+//! | [`origin`] | whether a request may come from another web site |
 #![forbid(unsafe_code)]
 
 pub mod addresses;
@@ -35,6 +36,7 @@ pub mod kubeconfig;
 pub mod kubeconfig_file;
 mod lenient;
 pub mod listener;
+pub mod origin;
 pub mod places;
 pub mod pool;
 pub mod progress;

@@ -9,6 +9,7 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::{self, ApiError};
 use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
+use coracle_common::cluster_client::{Caller, Cluster, JSON, refusal};
 use coracle_common::evidence::{self, Evidence};
 use coracle_diagnosis::{Kind, ROUTE_FINDINGS, Scope, Snapshot, Target};
 use futures::StreamExt;
@@ -17,7 +18,6 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use crate::cluster::{Caller, Cluster, JSON, refusal};
 use crate::probe;
 
 const PARALLEL_LISTS: usize = 4;

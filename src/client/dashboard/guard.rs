@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use coracle_apimachinery::status::Status;
-use http::uri::Authority;
-use http::{HeaderMap, HeaderValue, StatusCode, header};
+use coracle_http::origin::{Foreign, Links, require_own};
+use http::{HeaderMap, HeaderValue, StatusCode};
 
 use crate::certificate::Certificate;
 
@@ -28,54 +28,10 @@ pub(crate) fn protect(headers: &mut HeaderMap) {
     }
 }
 
-/// Why a request may come from another web site.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Foreign {
-    /// It has this foreign host name, as after DNS rebinding.
-    Host(String),
-    /// A page whose origin is not this one has sent it.
-    Page { own_origin: String },
-}
-
-/// Whether other sites may link to a server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Links {
-    Allowed,
-    Refused,
-}
-
-/// Checks the host name and the origin of a request. `local` is the address on which it arrived.
-/// The port is not compared, since `ssh -L` may change it.
-///
-/// # Errors
-/// One of them is foreign.
-pub fn require_own(
-    headers: &HeaderMap,
-    local: IpAddr,
-    certificate: Option<&Certificate>,
-    links: Links,
-) -> Result<(), Foreign> {
-    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
-    let authority = text(header::HOST.as_str()).unwrap_or_default();
-    let parsed = authority.parse::<Authority>().ok().filter(|_| !authority.contains('@'));
-    let host = parsed.as_ref().map_or("", |parsed| parsed.host().trim_matches(['[', ']']));
-    let is_own = host.eq_ignore_ascii_case("localhost")
-        || host.parse().is_ok_and(|address: IpAddr| address.is_loopback() || address == local)
-        || certificate.is_some_and(|certificate| certificate.covers(host));
-    if !is_own {
-        return Err(Foreign::Host(host.to_owned()));
-    }
-    let own_origin = format!("{}://{authority}", if certificate.is_some() { "https" } else { "http" });
-    let is_link = text("sec-fetch-mode") == Some("navigate") && text("sec-fetch-dest") == Some("document");
-    let is_allowed_link = is_link && links == Links::Allowed;
-    let is_foreign = text("origin").is_some_and(|origin| !origin.eq_ignore_ascii_case(&own_origin))
-        || !is_allowed_link && text("sec-fetch-site").is_some_and(|site| !matches!(site, "same-origin" | "none"));
-    if is_foreign { Err(Foreign::Page { own_origin }) } else { Ok(()) }
-}
-
 /// Another site may link to a page of the dashboard, which holds no data until its script has run.
 pub(crate) fn check(headers: &HeaderMap, local: IpAddr, certificate: Option<&Certificate>) -> Result<(), Status> {
-    let message = match require_own(headers, local, certificate, Links::Allowed) {
+    let covers = certificate.map(|certificate| |host: &str| certificate.covers(host));
+    let message = match require_own(headers, local, covers.as_ref().map(|covers| covers as _), Links::Allowed) {
         Ok(()) => return Ok(()),
         Err(Foreign::Page { own_origin }) => format!("the dashboard accepts requests only from {own_origin}"),
         Err(Foreign::Host(host)) => {

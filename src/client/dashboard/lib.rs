@@ -6,7 +6,7 @@
 //! | --- | --- |
 //! | `listener` | connections, with or without TLS |
 //! | [`certificate`] | the certificate of `--bind-address` |
-//! | [`guard`] | which host names and origins are served, and the headers of every response |
+//! | `guard` | which host names and origins are served, and the headers of every response |
 //! | `routes` | the paths |
 //! | `assets` | the files of `web/`, whose `main.js` has the map of the page |
 //! | `sessions` | one-time links, sign-in by token, and the sessions that result |
@@ -18,19 +18,16 @@
 //! | `shell`, `screen` | a container's shell; its output as rows of styled text |
 //! | `documents` | YAML and diffs |
 //! | `socket` | the browser's end of a WebSocket |
-//! | [`cluster`], `credential` | connections to the API server; the credential of a kubeconfig |
 #![forbid(unsafe_code)]
 
 mod assets;
 mod bodies;
 pub mod certificate;
-pub mod cluster;
-mod credential;
 mod documents;
 mod findings;
 mod forward;
 pub mod gather;
-pub mod guard;
+mod guard;
 mod listener;
 mod probe;
 mod routes;
@@ -46,7 +43,7 @@ mod tests;
 use std::sync::Arc;
 
 use certificate::Certificate;
-use cluster::Cluster;
+use coracle_common::cluster_client::{AccessError, Cluster};
 use sessions::Sessions;
 
 /// A dashboard of one cluster.
@@ -67,7 +64,7 @@ impl Dashboard {
     ///
     /// # Errors
     /// The cluster is reached without TLS.
-    pub fn shared(cluster: Cluster, certificate: Certificate) -> Result<Arc<Dashboard>, cluster::AccessError> {
+    pub fn shared(cluster: Cluster, certificate: Certificate) -> Result<Arc<Dashboard>, AccessError> {
         Ok(Dashboard::new(cluster.without_credential()?, Some(certificate)))
     }
 

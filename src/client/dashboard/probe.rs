@@ -4,12 +4,12 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_common::cluster_client::{Caller, Cluster};
 use coracle_common::evidence::port::{self, PortState};
 use coracle_diagnosis::{Log, Outcome, Probe};
 use futures::StreamExt;
 use parking_lot::Mutex;
 
-use crate::cluster::{Caller, Cluster};
 use crate::gather::escape;
 
 /// Of one request, and of all.

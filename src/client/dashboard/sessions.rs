@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::status::Status;
+use coracle_common::cluster_client::Caller;
 use coracle_http::kubeconfig::bearer;
 use http::StatusCode;
 use parking_lot::Mutex;
@@ -15,7 +16,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::Dashboard;
-use crate::cluster::Caller;
 use crate::shares::{Owner, Owners};
 
 const LINK_LIFETIME: Duration = Duration::from_secs(3600);

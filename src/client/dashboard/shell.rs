@@ -12,6 +12,7 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::json::text;
 use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
+use coracle_common::cluster_client::refusal;
 use coracle_common::query::Query;
 use coracle_http::websocket::Socket;
 use futures::{SinkExt, StreamExt};
@@ -24,11 +25,11 @@ use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 use tokio_tungstenite::tungstenite::protocol::Role;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::Dashboard;
 use crate::screen::Screen;
 use crate::sessions::Session;
 use crate::shares::{Resource, Share};
 use crate::socket::{self, HEARTBEAT};
-use crate::{Dashboard, cluster};
 
 /// bash where the image has it, else sh.
 const SCRIPT: &str = "export TERM=xterm-256color; command -v bash >/dev/null 2>&1 && exec bash; exec sh";
@@ -97,7 +98,7 @@ async fn connect(dashboard: &Dashboard, session: &Session, Target(path): Target)
     let request = request.body(Bytes::new()).map_err(Status::internal)?;
     let response = dashboard.cluster.send(request, &session.caller).await?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        return Err(cluster::refusal(response.map(Body::new)).await);
+        return Err(refusal(response.map(Body::new)).await);
     }
     let upgraded = hyper::upgrade::on(response).await.map_err(|error| Status::unavailable(explain(&error)))?;
     Ok((socket::wrap(upgraded, Role::Client).await, share))

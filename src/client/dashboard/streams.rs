@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
+use coracle_common::cluster_client::refusal;
 use coracle_http::websocket::Socket;
 use futures::{SinkExt, StreamExt};
 use http::{HeaderMap, HeaderValue, Method, header};
@@ -24,7 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::sessions::Session;
 use crate::shares::{Resource, Share};
 use crate::socket::HEARTBEAT;
-use crate::{Dashboard, cluster, forward};
+use crate::{Dashboard, forward};
 
 const STREAMS_MAX: usize = 64;
 const WINDOW: usize = 4;
@@ -108,7 +109,7 @@ impl Stream {
         let headers = HeaderMap::from_iter([(header::ACCEPT, accept)]);
         let response = forward::send(&self.dashboard, &self.session, Method::GET, path, &headers, Bytes::new()).await?;
         if !response.status().is_success() {
-            return Err(cluster::refusal(response).await);
+            return Err(refusal(response).await);
         }
         self.send(Message::text(json!({ "open": self.id }).to_string())).await;
         let mut body = response.into_body().into_data_stream().fuse();

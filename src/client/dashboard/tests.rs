@@ -187,7 +187,7 @@ async fn a_dashboard_on_the_network_refuses_a_cluster_without_tls() {
     let setup = Setup::new("{}").await;
     let cluster = Cluster::open(vec![setup.dir.path().join("config")], None).unwrap();
     let refused = Dashboard::shared(cluster, Certificate::self_signed(Vec::new()).unwrap());
-    assert!(matches!(refused, Err(cluster::AccessError::NotEncrypted(_))));
+    assert!(matches!(refused, Err(AccessError::NotEncrypted(_))));
 }
 
 #[tokio::test]

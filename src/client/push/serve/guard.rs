@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use coracle_common::cluster_images::{DOMAIN, Route, Target};
-use coracle_dashboard::guard::{Foreign, Links, require_own};
+use coracle_http::origin::{Foreign, Links, require_own};
 use http::request::Parts;
 use http::{HeaderMap, Method, StatusCode, header};
 

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use coracle_auth::pki::files::ADMIN;
-use coracle_dashboard::cluster::Cluster;
+use coracle_common::cluster_client::Cluster;
 use coracle_schema::{text, yaml};
 use serde_json::{Value, json};
 

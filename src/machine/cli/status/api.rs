@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use coracle_apimachinery::status::Status;
+use coracle_common::cluster_client::{Caller, Cluster};
 use coracle_common::findings::Reference;
-use coracle_dashboard::cluster::{Caller, Cluster};
 use coracle_dashboard::gather::{Occasion, gather};
 use coracle_diagnosis::{Kind, Link, LinkState, Overview, Report, Scope, Snapshot, Target, Totals, Trace, Traffic};
 use serde::Serialize;

@@ -13,7 +13,7 @@ use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::{ApiError, Client};
 use coracle_apimachinery::json::text;
 use coracle_apimachinery::kubernetes;
-use coracle_dashboard::cluster::{AccessError, Caller, Cluster};
+use coracle_common::cluster_client::{AccessError, Caller, Cluster};
 use http::Request;
 use serde_json::Value;
 

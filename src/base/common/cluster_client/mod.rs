@@ -3,6 +3,8 @@
 //! The files are read again, and a credential plug-in runs again, when the credential expires or the server rejects it or is not
 //! reached. So a dashboard that stays open follows renewed certificates and a rotated CA.
 
+mod credential;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -13,7 +15,6 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::{Client, Exchange};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
-use coracle_common::dns::resolve::Resolver;
 use coracle_http::connect::Connector;
 use coracle_http::kubeconfig::{Kubeconfig, KubeconfigError};
 use coracle_http::kubeconfig_file::{Context, User};
@@ -26,7 +27,8 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::credential::{self, CredentialError};
+use self::credential::CredentialError;
+use crate::dns::resolve::Resolver;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Until the head of a response; a little longer than an API server's own limit.
@@ -42,7 +44,7 @@ const POOL: PoolOptions = PoolOptions {
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// Bytes that are read of a response that is not passed on.
 const SHORT_RESPONSE_MAX: usize = 256 << 10;
-pub(crate) const JSON: &str = "application/json";
+pub const JSON: &str = "application/json";
 
 /// Why a cluster cannot be called.
 #[derive(Debug, thiserror::Error)]
@@ -131,11 +133,11 @@ struct Access {
 
 impl Caller {
     /// `token` is a value of `Authorization`.
-    pub(crate) fn with_token(token: HeaderValue) -> Caller {
+    pub fn with_token(token: HeaderValue) -> Caller {
         Caller { token: Some(token), connections: Arc::default() }
     }
 
-    pub(crate) fn has_token(&self) -> bool {
+    pub fn has_token(&self) -> bool {
         self.token.is_some()
     }
 
@@ -188,7 +190,7 @@ impl Cluster {
     }
 
     /// A server without TLS may be `kubectl proxy`, which would lend its own rights to any token.
-    pub(crate) fn without_credential(self) -> Result<Cluster, AccessError> {
+    pub fn without_credential(self) -> Result<Cluster, AccessError> {
         if !self.server.starts_with("https://") {
             return Err(AccessError::NotEncrypted(self.server));
         }
@@ -305,7 +307,7 @@ impl Cluster {
     }
 
     /// Sends a request without a body.
-    pub(crate) async fn request(
+    pub async fn request(
         &self,
         method: Method,
         target: &str,
@@ -317,7 +319,7 @@ impl Cluster {
     }
 
     /// A client for scans. It sends each request as a GET that accepts only one media type.
-    pub(crate) fn reader(&self, accept: &'static str, caller: &Caller) -> Client {
+    pub fn reader(&self, accept: &'static str, caller: &Caller) -> Client {
         let shared = Arc::new((self.clone(), caller.clone()));
         Client::from_fn(move |request| -> Exchange {
             let shared = shared.clone();

@@ -55,7 +55,7 @@ async fn output(exec: &Exec, cluster: &Cluster) -> Result<Vec<u8>, String> {
             "certificate-authority-data": cluster.certificate_authority_data.clone().or_else(from_file),
         });
     }
-    let mut command = Command::from(coracle_common::child::command_with_credentials(&exec.command));
+    let mut command = Command::from(crate::child::command_with_credentials(&exec.command));
     command.args(&exec.args).envs(exec.env.iter().map(|variable| (&variable.name, &variable.value)));
     command.env("KUBERNETES_EXEC_INFO", request.to_string()).stdin(Stdio::null()).stdout(Stdio::piped());
     let started = command.kill_on_drop(true).spawn();
