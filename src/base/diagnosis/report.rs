@@ -36,7 +36,7 @@ pub struct Report {
 /// Something that the rules needed and did not get.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unchecked {
-    /// The plural of a kind, `routes`, `ports`, `selectors`, `large objects` or `further pods`.
+    /// The plural of a kind, `routes`, `ports`, `selectors`, `large objects`, `further pods` or `the evidence of MACHINE`.
     pub subject: String,
     pub reason: String,
     /// The only objects or namespaces that it concerns; all if there are none.
@@ -87,6 +87,7 @@ impl Report {
         };
         let mut unchecked = cluster.unchecked();
         unchecked.extend(ports::untried(cluster, is_within));
+        unchecked.extend(cluster.all.missing_evidence.iter().cloned());
         Report {
             findings: faults.into_iter().map(finding).collect(),
             pending: pending.into_iter().map(Ref::to_reference).collect(),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use coracle_apimachinery::json::from_slice;
 use coracle_apimachinery::scan;
-use coracle_common::evidence::{Collected, Evidence};
+use coracle_common::evidence::{Collected, Evidence, Missing};
 use coracle_common::findings::{self, Finding, Reference};
 use serde::Deserialize;
 
@@ -21,7 +21,7 @@ use crate::model::pool::{Part, shorten};
 use crate::model::routes::{Gateway, Route};
 use crate::model::workload::Workload;
 use crate::model::{Object, Text, Uid, digest};
-use crate::report::Report;
+use crate::report::{Report, Unchecked};
 use crate::rules;
 use crate::trace::{self, Target, Trace, TraceError};
 
@@ -108,6 +108,7 @@ pub struct Snapshot {
     pub(crate) route_findings: Option<Vec<Finding>>,
     /// None if it was not collected.
     pub(crate) evidence: Option<Collected>,
+    pub(crate) missing_evidence: Vec<Unchecked>,
     pub(crate) outcomes: HashMap<Probe, Outcome>,
     pub(crate) log_lines: HashMap<Log, rules::logs::Excerpt>,
     pub(crate) quotes_output: bool,
@@ -219,7 +220,16 @@ impl Snapshot {
 
     /// Adds what nodes and servers have observed. It may change the result of [`Snapshot::probes`] and [`Snapshot::logs`].
     pub fn add_evidence(&mut self, evidence: Evidence) {
+        self.missing_evidence.extend(evidence.missing.iter().map(|Missing { machine, cause }| Unchecked {
+            objects: vec![Reference::node(machine)],
+            ..Unchecked::new(format!("the evidence of {machine}"), cause)
+        }));
         self.evidence.get_or_insert_default().add(evidence);
+    }
+
+    /// Records why a cluster that has evidence did not provide it.
+    pub fn mark_evidence_unreadable(&mut self, reason: &str) {
+        self.missing_evidence.push(Unchecked::new("the evidence", reason));
     }
 
     /// The ports that the rules want to have tried, once all objects are added.

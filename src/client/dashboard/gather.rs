@@ -172,11 +172,16 @@ impl Gatherer<'_> {
     async fn add_evidence(&self, namespace: Option<&str>) -> Result<(), Status> {
         let path = namespace.map_or(evidence::PATH.to_owned(), |name| format!("{}/{name}", evidence::PATH));
         let request = self.cluster.get(&path, evidence::CLUSTER_BYTES, self.caller);
-        let Ok(Ok(body)) = tokio::time::timeout(EVIDENCE_TIMEOUT, request).await else { return Ok(()) };
-        let add = move |snapshot: &mut Snapshot| {
-            if let Ok(evidence) = serde_json::from_slice::<Evidence>(&body) {
-                snapshot.add_evidence(evidence);
-            }
+        let body = match tokio::time::timeout(EVIDENCE_TIMEOUT, request).await {
+            Ok(Err(status)) if matches!(status.code(), 401 | 403 | 404) => return Ok(()),
+            Ok(body) => body.map_err(|status| status.message().to_owned()),
+            Err(_) => Err(format!("no response within {} s", EVIDENCE_TIMEOUT.as_secs())),
+        };
+        let add = move |snapshot: &mut Snapshot| match body
+            .and_then(|body| serde_json::from_slice::<Evidence>(&body).map_err(|error| error.to_string()))
+        {
+            Ok(evidence) => snapshot.add_evidence(evidence),
+            Err(reason) => snapshot.mark_evidence_unreadable(&reason),
         };
         self.with_snapshot(add).await
     }

@@ -66,4 +66,14 @@ fn evidence_reaches_only_its_tenant_and_a_silent_node_delays_it_once() {
     assert!(waited < Duration::from_secs(8), "{waited:?}");
     let shortest = (0..3).map(|_| timed()).min().unwrap();
     assert!(shortest < Duration::from_secs(2), "{shortest:?}");
+
+    assert_eventually!(60, "the status names the silent node and the cause", {
+        let text = cluster.kubectl(0, &["get", "--raw", "/coracle/v1/status"])?;
+        let status: Value = serde_json::from_str(&text).unwrap();
+        let mut entries = status["unchecked"].as_array().into_iter().flatten();
+        let reason = entries.find(|it| it["subject"] == "the evidence of a1").and_then(|it| it["reason"].as_str());
+        let is_named = matches!(reason, Some("no response within 10 s" | "it is not connected to this server"));
+        if is_named { Ok(()) } else { Err(text) }
+    });
+    assert_eq!(evidence(&cluster, "/bank", &["--as=jane"]).unwrap()["missing"][0]["machine"], "a1");
 }
