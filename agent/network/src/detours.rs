@@ -13,12 +13,12 @@ use std::net::IpAddr;
 use coracle_apimachinery::address::is_private;
 use coracle_apimachinery::client::watch::Event;
 use coracle_common::overlay::OverlayBackend;
+use coracle_common::overlay::paths::{Encryption, Path, PeerPath};
+use coracle_common::overlay::scope::Scope;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::nodes::Node;
-use crate::overlay::encryption::Scope;
-use crate::overlay::paths::{Encryption, Path, PeerPath};
 use crate::overlay::plan::overlay_address;
 
 /// The own address of a node, and its address of the same family on the overlay.

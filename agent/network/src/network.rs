@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use coracle_apimachinery::failover::Sighting;
+use coracle_common::overlay::paths::PeerPath;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -25,7 +26,6 @@ use super::detours::Detours;
 use super::host::HostFacts;
 use super::ipam::Ipam;
 use super::mailbox::Mailbox;
-use super::overlay::paths::PeerPath;
 use super::policy::Enforcer;
 use super::proxy::ServerRoutes;
 use super::proxy::detoured::DetouredServices;

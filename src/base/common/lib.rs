@@ -22,7 +22,7 @@
 //! | [`instance`] | the names that keep two instances on one machine apart |
 //! | [`join`] | the protocol by which a machine joins a cluster |
 //! | [`link`] | how the API server reaches a node's HTTP service without a port on the node |
-//! | [`overlay`] | the values of `--flannel-backend` |
+//! | [`overlay`] | the values of `--flannel-backend`, and what nodes report about their network |
 //! | [`pod`] | rules that depend only on a pod's specification |
 //! | [`pod_key`] | the keys of pod certificates, and the requests that prove them |
 //! | [`query`] | query strings |

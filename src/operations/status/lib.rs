@@ -44,6 +44,8 @@ mod rounds;
 mod traefik;
 pub mod view;
 
+use std::net::IpAddr;
+
 use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_controllers::NodeMonitor;
 use coracle_raft::Node;
@@ -69,6 +71,8 @@ pub struct Server {
     pub port: u16,
     /// The address ranges of pods and Services.
     pub cluster_ranges: Vec<IpNet>,
+    /// Returns the commands that open a port of a protocol, if this machine's firewall closes it to a peer.
+    pub closed_port: fn(u16, &str, Option<IpAddr>, &[IpNet]) -> Option<String>,
     /// When a silent node becomes NotReady.
     pub node_monitor: NodeMonitor,
     /// The value of `--failover-after`.

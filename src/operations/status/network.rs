@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::endpoint::{CallError, Endpoint};
 use coracle_common::findings::{Code, Finding, Reference, Severity};
+use coracle_common::overlay::probes::{Failure, Target};
 use coracle_common::routes;
-use coracle_network::diagnosis::{Failure, Firewalls, Target};
 use coracle_storage::objects::Objects;
 use rand::seq::SliceRandom;
 use serde::Deserialize;
@@ -207,7 +207,7 @@ async fn probe(server: &Server, name: &str, ready: &BTreeSet<&str>) -> NodeResul
 fn closed_api(server: &Server, missing: &[(String, Option<IpAddr>)]) -> Option<Finding> {
     let (port, own) = (server.port, &server.name);
     missing.iter().find_map(|(name, ip)| {
-        let commands = Firewalls::closed_port(port, "tcp", *ip, &server.cluster_ranges)?;
+        let commands = (server.closed_port)(port, "tcp", *ip, &server.cluster_ranges)?;
         let what = format!("the firewall of server {own} drops the connections of {name} to port {port}/tcp");
         let finding = Finding::coded(Code::FirewallBlocks, what, "open the port and save the rules");
         Some(finding.with_command(commands).with_severity(Severity::Critical).about(Reference::node(own)))

@@ -11,10 +11,10 @@ use coracle_apimachinery::defaults::{NAMESPACE, POD_ENCRYPTION, WiderDefault};
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::endpoint::{CallError, Endpoint};
 use coracle_common::findings::{Code, Finding, Severity};
+use coracle_common::overlay::paths::{Encryption, Obstacle, Path, PeerPath};
+use coracle_common::overlay::scope::{Scope, UnknownScope, is_local};
 use coracle_common::overlay::{OverlayBackend, VXLAN_PORT, WIREGUARD_PORT};
 use coracle_common::routes;
-use coracle_network::overlay::encryption::{Scope, UnknownScope, is_local};
-use coracle_network::overlay::paths::{Encryption, Obstacle, Path, PeerPath};
 use rand::seq::SliceRandom;
 use serde_json::Value;
 

@@ -104,7 +104,7 @@ pub struct PathView {
     pub path: PathKind,
     /// What encrypts it. A server of an earlier release does not report that.
     #[serde(default)]
-    pub encryption: Option<coracle_network::overlay::paths::Encryption>,
+    pub encryption: Option<coracle_common::overlay::paths::Encryption>,
     /// The address of the relaying server.
     pub server: Option<String>,
     /// The longest round trip from one of these nodes.

@@ -8,10 +8,11 @@ use std::path::Path;
 use coracle_common::findings::Code;
 use coracle_common::ingress::NODE_LABEL;
 use coracle_common::overlay::OverlayBackend;
+use coracle_common::overlay::probes::{Failure, Target};
 use ipnet::IpNet;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use super::{Failure, Firewalls, INGRESS_FILE, PATH_MTU_REMEDY, Setup, Target};
+use super::{Firewalls, INGRESS_FILE, PATH_MTU_REMEDY, Setup};
 use crate::attach::PodLink;
 use crate::firewall::verdict::{Packet, Source};
 use crate::netlink::Socket;

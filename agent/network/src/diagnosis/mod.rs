@@ -14,6 +14,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
+use coracle_common::overlay::probes::{Failure, Target};
 use ipnet::IpNet;
 use rand::seq::SliceRandom;
 use serde::{Deserialize, Serialize};
@@ -27,7 +28,7 @@ use super::overlay::plan::overlay_address;
 use super::overlay::probe::{self, Answers, Peer};
 use super::{NetworkConfig, NetworkError, recall};
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::findings::{AnyCode, Code, Finding, Severity};
+use coracle_common::findings::Code;
 use coracle_common::overlay::OverlayBackend;
 
 /// Where a node's HTTP service runs the probes and responds with a list of [`Failure`]s.
@@ -57,50 +58,6 @@ const API_SERVICE_PORT: u16 = 443;
 /// What helps a TCP connection whose large packets are dropped without an ICMP error.
 pub const PATH_MTU_REMEDY: &str =
     "enable MSS clamping on the router, or lower the MTU of the machine's interface (ip link set LINK mtu 1350)";
-
-/// Where a probe goes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Target {
-    /// Another pod, or a port, of the node.
-    Pod,
-    /// The Service `kubernetes`, which needs a running server.
-    Service,
-    /// The cluster DNS.
-    Dns,
-    /// Another node.
-    Node {
-        /// Its name.
-        name: String,
-        /// Its machine responds outside of the overlay. If not it may just be off.
-        is_up: bool,
-    },
-}
-
-/// A probe that failed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
-    /// The code of its finding; `unclassified` from an earlier release.
-    #[serde(default)]
-    pub code: AnyCode,
-    /// Where it went.
-    pub target: Target,
-    /// What happened.
-    pub what: String,
-    /// The likely cause and what helps.
-    pub remedy: String,
-}
-
-impl From<Failure> for Finding {
-    fn from(Failure { code, what, remedy, .. }: Failure) -> Self {
-        let severity = match code.known() {
-            // The other port is open, so this one may be closed on purpose.
-            Some(Code::FirewallBlocksIngressPort) => Severity::Advice,
-            Some(Code::FirewallBlocksIngress | Code::OverlayMtu | Code::NetworkUnchecked) => Severity::Warning,
-            _ => Severity::Critical,
-        };
-        Self { code, severity, ..Self::new(what, remedy) }.sanitized()
-    }
-}
 
 /// What the running network records for the probes.
 #[derive(Debug, Serialize, Deserialize)]

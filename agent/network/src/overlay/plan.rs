@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use coracle_apimachinery::ordering::Gather;
+use coracle_common::overlay::scope::{Scope, is_local};
 use coracle_common::overlay::{OverlayBackend, VXLAN_PORT};
 use ipnet::IpNet;
 
@@ -13,7 +14,7 @@ use super::super::netlink::route::{Mac, Route};
 use super::super::netlink::vxlan::Vxlan;
 use super::super::nodes::Node;
 use super::direct::{Neighbour, Neighbours, probe_source};
-use super::encryption::{self, Policy, Protection, Scope};
+use super::encryption::{self, Policy, Protection};
 use super::paths::targets::{Target, targets};
 use super::probe::Peer;
 use crate::scrapers::Consent;
@@ -290,7 +291,7 @@ fn is_sealed(own: &Own, out: &Desired, has_ranges: bool) -> bool {
     match own.backend {
         OverlayBackend::WireguardNative => true,
         OverlayBackend::Vxlan if has_ranges && own.policy.scope != Scope::None => {
-            let is_public = own.addresses.iter().all(|(ip, _)| !encryption::is_local(*ip));
+            let is_public = own.addresses.iter().all(|(ip, _)| !is_local(*ip));
             is_public || own.has_encrypted || out.targets.values().any(|target| target.needs_encryption)
         }
         _ => false,

@@ -4,9 +4,11 @@ use std::io::ErrorKind::TimedOut;
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
 
+use coracle_common::overlay::probes::{Failure, Target};
+
 use super::cluster::{Cluster, Families, node_object};
 use super::*;
-use crate::diagnosis::{self, Failure, Target};
+use crate::diagnosis;
 use crate::policy::{Source, testing};
 
 impl Host {

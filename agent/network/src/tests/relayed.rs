@@ -7,14 +7,16 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use coracle_common::overlay::paths::{Obstacle, Path, PeerPath};
+use coracle_common::overlay::scope::Scope;
 use coracle_relay::transport::{Channel, Relay, Route, Transport};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::cluster::{Cluster, Families, at, can_vxlan, node_object};
 use super::*;
-use crate::overlay::encryption::{Policy, Scope};
-use crate::overlay::paths::{Obstacle, Path, PeerPath, Selector};
+use crate::overlay::encryption::Policy;
+use crate::overlay::paths::Selector;
 use crate::reachability::{PodNetwork, Reachability};
 use crate::scrapers::Consent;
 

@@ -1,6 +1,6 @@
 //! The table of the paths between nodes.
 
-use coracle_network::overlay::paths::Encryption;
+use coracle_common::overlay::paths::Encryption;
 use coracle_status::member_health::MemberHealth;
 use coracle_status::view::{PathKind, PathView, PathsView};
 

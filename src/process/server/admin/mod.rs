@@ -122,6 +122,7 @@ impl Admin {
             has_node: settings.agent,
             port: settings.port,
             cluster_ranges: [&settings.cluster_cidr[..], &settings.service_cidr].concat(),
+            closed_port: coracle_network::diagnosis::Firewalls::closed_port,
             node_monitor: settings.node_monitor,
             failover_after: settings.failover_after,
         }

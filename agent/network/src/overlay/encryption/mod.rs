@@ -6,10 +6,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use coracle_apimachinery::address::is_private;
-use coracle_apimachinery::defaults::{POD_ENCRYPTION, WiderDefault};
+use coracle_apimachinery::defaults::WiderDefault;
 use coracle_common::overlay::OverlayBackend;
-use serde::{Deserialize, Serialize};
+use coracle_common::overlay::scope::Scope;
 use serde_json::Value;
 
 use super::plan::{Own, Underlay};
@@ -19,48 +18,6 @@ use crate::scrapers::Consent;
 /// The entry of `status.declaredFeatures` by which a node states that it follows this module. Unlike an annotation, it does not
 /// outlast a rollback.
 pub const FEATURE: &str = "CoraclePodEncryption";
-
-/// The pairs that need encryption.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Scope {
-    /// Those that are not on a private network.
-    #[default]
-    Public,
-    /// Every pair.
-    All,
-    /// No pair.
-    None,
-}
-
-/// A value of [`POD_ENCRYPTION`] that names no [`Scope`]. Only a server of the previous release accepts one.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("expected public, all or none, but found {0:?}")]
-pub struct UnknownScope(String);
-
-impl Scope {
-    /// Reads the Namespace `kube-system`.
-    ///
-    /// # Errors
-    /// The annotation has another value.
-    pub fn of(namespace: &Value) -> Result<Self, UnknownScope> {
-        match namespace["metadata"]["annotations"][POD_ENCRYPTION].as_str() {
-            None | Some("public") => Ok(Self::Public),
-            Some("all") => Ok(Self::All),
-            Some("none") => Ok(Self::None),
-            Some(other) => Err(UnknownScope(other.chars().take(64).collect())),
-        }
-    }
-
-    /// Whether the packets between two addresses need encryption.
-    #[must_use]
-    pub fn covers(self, a: IpAddr, b: IpAddr) -> bool {
-        match self {
-            Self::Public => !is_private_path(a, b),
-            Self::All => true,
-            Self::None => false,
-        }
-    }
-}
 
 /// What the administrator has decided.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,22 +55,6 @@ impl Protection {
     pub fn is_clear(self) -> bool {
         matches!(self, Self::Unneeded | Self::Missing)
     }
-}
-
-/// Whether no provider routes this address on the Internet.
-#[must_use]
-pub fn is_local(ip: IpAddr) -> bool {
-    let is_link_local = match ip {
-        IpAddr::V4(ip) => ip.is_link_local(),
-        IpAddr::V6(ip) => ip.is_unicast_link_local(),
-    };
-    is_private(ip) || ip.is_loopback() || is_link_local
-}
-
-/// With IPv6 a home network has global addresses too, and one /64 is one link. A public IPv4 subnet is shared with strangers.
-fn is_private_path(a: IpAddr, b: IpAddr) -> bool {
-    let is_one_link = matches!((a, b), (IpAddr::V6(a), IpAddr::V6(b)) if a.segments()[..4] == b.segments()[..4]);
-    is_one_link || (is_local(a) && is_local(b))
 }
 
 /// Whether VXLAN would carry one of the peer's ranges between addresses that need encryption. Flannel cannot encrypt.

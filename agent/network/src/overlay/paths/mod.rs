@@ -16,13 +16,11 @@
 //! | `echoes` | its echo requests, to which any kernel responds |
 //! | `backend` | what it needs from VXLAN or WireGuard |
 //! | `vxlan` | the direct probes and the relayed packets of VXLAN |
-//! | `report` | what `coracle status` shows |
 
 mod backend;
 mod choice;
 mod echoes;
 mod message;
-mod report;
 mod selector;
 pub(super) mod targets;
 pub(crate) mod vxlan;
@@ -31,6 +29,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_common::overlay::paths::PeerPath;
 use coracle_relay::transport::{Relay, Route};
 use ipnet::IpNet;
 use parking_lot::Mutex;
@@ -39,7 +38,6 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use backend::{Backend, View};
 use message::Message;
-pub use report::{Encryption, Obstacle, Path, PeerPath};
 pub(crate) use selector::Selector;
 pub use targets::Target;
 

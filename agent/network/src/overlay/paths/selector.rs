@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::ordering::Gather;
+use coracle_common::overlay::paths::{Encryption, Obstacle, Path, PeerPath};
 use coracle_relay::transport::{Channel, Relay};
 use futures::FutureExt;
 use ipnet::IpNet;
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 use super::choice::{Choice, Terms};
 use super::echoes::{self, Echoes};
 use super::message::Message;
-use super::{Backend, Encryption, Event, Obstacle, Path, Paths, PeerPath, Target, View, targets};
+use super::{Backend, Event, Paths, Target, View, targets};
 use crate::NetworkConfig;
 use crate::mailbox::Informer;
 use crate::overlay::Input;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use coracle_common::overlay::OverlayBackend;
+use coracle_common::overlay::paths::Obstacle;
 use ipnet::IpNet;
 
-use super::Obstacle;
 use crate::netlink::route::Mac;
 use crate::nodes::Node;
 use crate::overlay::encryption::{self, Protection};

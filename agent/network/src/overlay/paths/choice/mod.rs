@@ -7,9 +7,9 @@
 mod tests;
 
 use coracle_apimachinery::metered;
+use coracle_common::overlay::paths::{Obstacle, Path};
 
 use super::message::Mode;
-use super::{Obstacle, Path};
 
 const QUICK_INTERVAL: u64 = 250;
 /// After so many probes without a response, the interval doubles with each further one.

@@ -1,4 +1,15 @@
 //! `--flannel-backend`: how pods of different nodes reach each other.
+//!
+//! # Layout
+//! | module | what it holds |
+//! | --- | --- |
+//! | [`paths`] | what a node reports about its path to another one |
+//! | [`probes`] | what a node reports about the probes of its network |
+//! | [`scope`] | which pairs of nodes need encryption |
+
+pub mod paths;
+pub mod probes;
+pub mod scope;
 
 use std::str::FromStr;
 
