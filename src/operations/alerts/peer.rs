@@ -18,7 +18,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 #[serde(rename_all = "camelCase")]
 pub struct PeerReport {
     pub(super) candidate: Option<Candidate>,
-    /// For the heartbeat, which earlier releases lack.
+    /// For the heartbeat.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) heartbeat: Option<Candidate>,
     /// As [`Server::machine_findings`].
@@ -78,7 +78,7 @@ impl PeerReport {
     }
 }
 
-/// The other servers by name; no report from those that do not respond, or run an earlier release.
+/// The other servers by name; no report from those that do not respond.
 pub(super) async fn reports(server: &dyn Server) -> Vec<(String, Option<PeerReport>)> {
     let others = server.node().members().into_iter().filter(|member| member.id != server.node().id());
     join_all(others.map(|member| async move {
