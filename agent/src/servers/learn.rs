@@ -43,7 +43,6 @@ pub async fn run(client: Client, list: ServerList, shutdown: CancellationToken) 
     }
 }
 
-/// A leader of an earlier release writes none.
 fn aliases(slice: &EndpointSlice) -> Option<ServerAliases> {
     serde_json::from_str(slice.metadata.annotations.as_ref()?.get(ALIASES_ANNOTATION)?).ok()
 }

@@ -16,7 +16,7 @@ use crate::rotation::RotationView;
 /// Affected objects that are shown for a dead server, as many as in a shortened report.
 const AFFECTED_MAX: usize = 20;
 
-/// The query parameter that requests [`StatusView::overview`]. Earlier releases ignore it.
+/// The query parameter that requests [`StatusView::overview`].
 pub const OVERVIEW: &str = "overview";
 
 /// What there is to say.

@@ -307,7 +307,6 @@ impl Supervisor {
         }
     }
 
-    /// A process of an earlier release does not know the message.
     fn send_chart_log(&mut self) {
         let wanted = self.view.borrow().access_log.clone();
         let is_due = self.is_up_to_date && self.chart_log.as_ref() != Some(&wanted);

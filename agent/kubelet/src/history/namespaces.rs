@@ -9,7 +9,6 @@ use coracle_common::history::namespace_key;
 use tokio::time::Instant;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// A server of an earlier release refuses the request until it is upgraded.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Default)]

@@ -88,7 +88,7 @@ fn of_class<'a>(cluster: &Cluster<'a>, ingress: &'a Route, classes: &[&str]) -> 
     }
     let fault = |code, why: &str, remedy: &str| Fault::new(code, id, format!("has no address: {why}"), remedy);
     if ingress.is_served_by_coracle() {
-        let remedy = "free ports 80 and 443 on a node, and upgrade nodes of an earlier version";
+        let remedy = "free ports 80 and 443 on a node";
         return Some(fault(Code::RouteWithoutAddress, "no Ready node serves its ports", remedy));
     }
     if !cluster.knows(Kind::IngressClass, "") {

@@ -80,7 +80,7 @@ interface Reference {
   name: string;
 }
 
-/** As in `src/base/common/finding.rs`. Servers of earlier releases send only `what` and `remedy`. */
+/** As in `src/base/common/finding.rs`. */
 interface Finding {
   code?: string;
   severity?: "critical" | "warning" | "advice";

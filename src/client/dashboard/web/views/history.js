@@ -81,13 +81,13 @@ function follow(content, objects, scope, signal, notices) {
   const shown = objects.slice(0, OBJECTS_MAX);
   const names = "node" in scope ? [] : shown.map(({ kind, metadata }) => `${kind}/${metadata.name}`);
   followHistory(scope, names, (24 * 3600) / PERIOD, signal, async (history, error) => {
-    if (isUnsupported(error)) return patch(content, empty("This cluster keeps no history.", "It is not a Coracle cluster, or it runs an earlier release."));
+    if (isUnsupported(error)) return patch(content, empty("This cluster keeps no history.", "It is not a Coracle cluster."));
     if (!history) return patch(content, failure(error));
     const rollouts = new Map(await Promise.all(shown.map(async (object) => /** @type {const} */ ([object.metadata.uid, await rolloutsOf(object, signal)]))));
     if (signal.aborted) return;
     const all = cards(shown, history, rollouts);
     const warnings = [
-      history.missingNodes > 0 && notice("warn", `The figures of ${plural(history.missingNodes, "node")} are missing. A node supplies none while it is unreachable or runs an earlier release.`),
+      history.missingNodes > 0 && notice("warn", `The figures of ${plural(history.missingNodes, "node")} are missing. A node supplies none while it is unreachable.`),
       history.isTruncated && notice("warn", "There are too many figures, so some are missing."),
       shown.length < objects.length && notice("idle", `${objects.length - shown.length} more objects are not drawn. Each comes first on its own page.`),
     ];
