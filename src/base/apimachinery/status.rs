@@ -90,11 +90,6 @@ impl Status {
         self
     }
 
-    /// Adds the uid of the object the failure is about.
-    pub fn with_uid(self, uid: &str) -> Status {
-        self.with("uid", uid)
-    }
-
     /// 404 `pods "x" not found`.
     pub fn not_found(group: &str, resource: &str, name: &str) -> Status {
         let message = format!("{} {} not found", qualified(group, resource), quote(name));
@@ -191,12 +186,6 @@ impl Status {
         Status::new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid", message).of(group, kind, name).with_causes(causes)
     }
 
-    /// 405 `delete is not supported on resources of kind "bindings"`.
-    pub fn method_not_supported(group: &str, resource: &str, action: &str) -> Status {
-        let message = format!("{action} is not supported on resources of kind {}", quote(&qualified(group, resource)));
-        Status::new(StatusCode::METHOD_NOT_ALLOWED, "MethodNotAllowed", message).of(group, resource, "")
-    }
-
     /// 405 of a method that the path does not have.
     pub fn method_not_allowed() -> Status {
         Status::new(
@@ -248,17 +237,6 @@ impl Status {
     /// 503 with this message.
     pub fn unavailable(message: impl Into<String>) -> Status {
         Status::new(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable", message)
-    }
-
-    /// 500 `The <operation> operation against <resource> could not be completed at this time, please try again.`
-    pub fn server_timeout(group: &str, resource: &str, operation: &str, seconds: u64) -> Status {
-        let message = format!(
-            "The {operation} operation against {} could not be completed at this time, please try again.",
-            qualified(group, resource)
-        );
-        Status::new(StatusCode::INTERNAL_SERVER_ERROR, "ServerTimeout", message)
-            .of(group, resource, operation)
-            .retry_after(seconds)
     }
 
     /// 504 `Timeout: <why>`.
