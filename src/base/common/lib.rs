@@ -23,8 +23,10 @@
 //! | [`join`] | the protocol by which a machine joins a cluster |
 //! | [`link`] | how the API server reaches a node's HTTP service without a port on the node |
 //! | [`overlay`] | the values of `--flannel-backend`, and what nodes report about their network |
+//! | [`partial_file`] | the receiver of large files, which resumes, syncs and verifies |
 //! | [`pod`] | rules that depend only on a pod's specification |
 //! | [`pod_key`] | the keys of pod certificates, and the requests that prove them |
+//! | [`pull_failure`] | why a node cannot get an image, as a pod's status carries it |
 //! | [`query`] | query strings |
 //! | [`routes`] | every route of Coracle's own, and who may call it |
 //! | [`server_hints`] | addresses of servers that the administrator has supplied |
@@ -52,8 +54,10 @@ pub mod instance;
 pub mod join;
 pub mod link;
 pub mod overlay;
+pub mod partial_file;
 pub mod pod;
 pub mod pod_key;
+pub mod pull_failure;
 pub mod query;
 pub mod room;
 pub mod routes;
