@@ -17,16 +17,10 @@ pub type Check = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 /// The checks of one server.
 #[derive(Default)]
 pub struct Health {
-    live: RwLock<Vec<(String, Check)>>,
     ready: RwLock<Vec<(String, Check)>>,
 }
 
 impl Health {
-    /// Adds a check that must pass for the process to be alive.
-    pub fn add_live(&self, name: &str, check: Check) {
-        self.live.write().push((name.to_owned(), check));
-    }
-
     /// Adds a check that must pass for the server to be ready.
     pub fn add_ready(&self, name: &str, check: Check) {
         self.ready.write().push((name.to_owned(), check));
@@ -34,7 +28,6 @@ impl Health {
 
     fn checks(&self, endpoint: &str) -> Option<Vec<(String, Check)>> {
         let mut checks: Vec<(String, Check)> = vec![("ping".to_owned(), Arc::new(|| Ok(())))];
-        checks.extend(self.live.read().iter().cloned());
         match endpoint {
             "livez" => {}
             "readyz" | "healthz" => checks.extend(self.ready.read().iter().cloned()),
