@@ -368,11 +368,6 @@ impl Plan {
         self.slices.get(key).into_iter().flat_map(BTreeMap::values)
     }
 
-    /// Whether anything changed.
-    pub fn is_dirty(&self) -> bool {
-        !self.before.is_empty() || self.pods_before.is_some()
-    }
-
     /// Settles who owns which frontend and returns what has to change; the changes count as done.
     pub fn take(&mut self) -> Diff {
         self.settle_claims();
