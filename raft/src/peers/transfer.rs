@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use coracle_apimachinery::body::Body;
+use coracle_common::partial_file::PartialFile;
 use futures::StreamExt;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 
 use super::wire::{put_vote, take_vote};
 use crate::entry::{RaftVote, cut_short, u64_of};
@@ -83,31 +84,39 @@ pub(crate) async fn outgoing(peer: u64, vote: &RaftVote, path: &Path) -> io::Res
 /// # Errors
 /// The connection or the disk failed, or the file is not what was sent.
 pub(crate) async fn receive(peer: u64, mut body: Incoming, path: &Path) -> io::Result<(RaftVote, SnapshotFile)> {
-    let mut head = BytesMut::new();
-    let mut file = tokio::fs::File::create(path).await?;
-    let (mut vote, mut total, mut received, mut said) = (None, 0, 0, Instant::now());
-    while let Some(frame) = body.frame().await {
-        let Ok(mut data) = frame.map_err(io::Error::other)?.into_data() else { continue };
-        if vote.is_none() {
-            head.extend_from_slice(&data);
-            if head.len() < HEAD {
-                continue;
-            }
-            data = head.split_off(HEAD).freeze();
-            let mut fields = Bytes::from(head.split());
-            vote = Some(take_vote(&mut fields)?);
-            total = u64_of(&mut fields)?;
-        }
-        received += data.len() as u64;
-        file.write_all(&data).await?;
+    let mut piece = BytesMut::new();
+    let mut has_more = fill(&mut piece, &mut body).await?;
+    let mut head = piece.split_to(HEAD.min(piece.len())).freeze();
+    if head.len() < HEAD {
+        return Err(cut_short());
+    }
+    let vote = take_vote(&mut head)?;
+    let total = u64_of(&mut head)?;
+    let mut partial = PartialFile::create_async(path, Some(total)).await?;
+    let mut said = Instant::now();
+    while has_more {
+        let write = partial.append_async(piece.split().freeze());
+        let (written, filled) = tokio::join!(write, fill(&mut piece, &mut body));
+        partial = written?;
+        has_more = filled?;
         if said.elapsed() > PROGRESS_INTERVAL {
             said = Instant::now();
-            tracing::info!(peer, bytes = received, total, "receiving a snapshot");
+            tracing::info!(peer, bytes = partial.length(), total, "receiving a snapshot");
         }
     }
-    file.flush().await?;
-    let vote = vote.filter(|_| received == total).ok_or_else(cut_short)?;
+    if partial.append_async(piece.freeze()).await?.length() < total {
+        return Err(cut_short());
+    }
     let path = path.to_path_buf();
     let file = coracle_tasks::spawn_blocking(move || Reader::open(&path).map(|reader| reader.file));
     Ok((vote, file.await.map_err(io::Error::other)?.map_err(io::Error::other)?))
+}
+
+/// Reads until `piece` has [`PIECE`] bytes, and returns false if the body ends before that.
+async fn fill(piece: &mut BytesMut, body: &mut Incoming) -> io::Result<bool> {
+    while piece.len() < PIECE {
+        let Some(frame) = body.frame().await else { return Ok(false) };
+        piece.extend_from_slice(&frame.map_err(io::Error::other)?.into_data().unwrap_or_default());
+    }
+    Ok(true)
 }
