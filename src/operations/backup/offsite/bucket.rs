@@ -1,13 +1,13 @@
 //! One folder of a bucket. Transfers hold one part in memory at a time, and each request is retried.
 
 use std::io::Read;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use coracle_common::dns::resolve::Resolver;
+use coracle_common::partial_file::PartialFile;
 use coracle_http::connect::Connector;
 use coracle_http::pool::{HttpClient, PoolOptions};
 use jiff::Timestamp;
@@ -15,7 +15,6 @@ use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path as ObjectPath;
 use object_store::{BackoffConfig, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig};
-use tokio::io::AsyncWriteExt;
 
 use super::credentials::Credentials;
 use super::http::Transport;
@@ -146,11 +145,12 @@ impl Bucket {
     pub(super) async fn download(&self, name: &str, to: &Path) -> anyhow::Result<()> {
         let path = self.path(name)?;
         let written = || format!("write {}", to.display());
-        let file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(to).with_context(written)?;
+        let mut file = PartialFile::create_async(to, None).await.with_context(written)?;
         let disk = nix::sys::statvfs::statvfs(to).with_context(written)?;
         let free = disk.blocks_available() * coracle_common::files::block_size(&disk);
-        let (mut file, mut offset, mut size) = (tokio::fs::File::from_std(file), 0, PART);
-        while offset < size {
+        let mut size = PART;
+        while file.length() < size {
+            let offset = file.length();
             let options = GetOptions { range: Some((offset..offset + PART).into()), ..GetOptions::default() };
             let failed = |error| self.failed("download", name, error);
             let response = self.store.get_opts(&path, options).await.map_err(failed)?;
@@ -162,10 +162,9 @@ impl Bucket {
             );
             let bytes = response.bytes().await.map_err(failed)?;
             ensure!(!bytes.is_empty(), "{} is truncated", self.url(name));
-            file.write_all(&bytes).await.with_context(written)?;
-            offset += bytes.len() as u64;
+            file = file.append_async(bytes).await.with_context(written)?;
         }
-        file.flush().await.with_context(written)
+        Ok(())
     }
 
     /// The copies directly in the folder whose names begin with `prefix`, by date. Other objects are omitted.
