@@ -4,21 +4,26 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, ensure};
+use coracle_common::partial_file::{Checkpoint, PartialFile};
 use coracle_common::upgrade::release::Binary;
+use parking_lot::Mutex;
 use ring::digest::{self, SHA256};
 
 /// `DATA/server/upgrade/binaries`.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Binaries {
     directory: PathBuf,
+    /// The unfinished file that the last request appended to.
+    appended: Arc<Mutex<Option<(PathBuf, Checkpoint)>>>,
 }
 
 impl Binaries {
     /// Those of an instance.
     pub fn of(data_dir: &Path) -> Binaries {
-        Binaries { directory: super::directory(data_dir).join("binaries") }
+        Binaries { directory: super::directory(data_dir).join("binaries"), appended: Arc::default() }
     }
 
     /// Where a verified binary is.
@@ -52,8 +57,10 @@ impl Binaries {
     /// The stream has another content or fails, or the file cannot be written. Nothing is left then.
     pub fn import(&self, binary: &Binary, source: impl Read) -> anyhow::Result<()> {
         let path = self.path(binary).with_extension(format!("{}.part", std::process::id()));
-        let file = self.create(&path)?;
-        self.complete(binary, &path, &file, copy_verified(binary, source, &file))
+        let mut file = self.open(&path, binary, None)?;
+        let copied = file.restart().map_err(Into::into).and_then(|()| copy_verified(binary, source, &mut file));
+        copied.inspect_err(|_| drop(fs::remove_file(&path)))?;
+        self.finish(file, binary)
     }
 
     /// Appends bytes; after the last ones the binary is verified. Bytes at another offset than the next are ignored: the sender
@@ -65,14 +72,17 @@ impl Binaries {
         if self.has(binary) || offset != self.received(binary) {
             return Ok(());
         }
-        let (path, end) = (self.partial_path(binary), offset + bytes.len() as u64);
-        let file = self.create(&path)?;
+        let path = self.partial_path(binary);
+        let known = self.appended.lock().take().and_then(|(last, known)| (last == path).then_some(known));
+        let mut file = self.open(&path, binary, known)?;
         coracle_common::room::check(&self.directory, binary.size.saturating_sub(offset))?;
-        file.write_all_at(bytes, offset).with_context(|| format!("write {}", path.display()))?;
-        if end < binary.size {
-            return Ok(());
+        let written = file.append(bytes).inspect_err(|_| drop(fs::remove_file(&path)));
+        written.with_context(|| format!("write {}", path.display()))?;
+        if file.length() == binary.size {
+            return self.finish(file, binary);
         }
-        self.complete(binary, &path, &file, copy_verified(binary, &file, io::sink()))
+        *self.appended.lock() = Some((path, file.checkpoint()));
+        Ok(())
     }
 
     /// Up to `length` bytes of a verified binary.
@@ -99,19 +109,15 @@ impl Binaries {
         }
     }
 
-    fn create(&self, path: &Path) -> anyhow::Result<File> {
-        let open = || File::options().read(true).write(true).create(true).truncate(false).open(path);
-        fs::create_dir_all(&self.directory).and_then(|()| open()).with_context(|| format!("create {}", path.display()))
+    fn open(&self, path: &Path, binary: &Binary, known: Option<Checkpoint>) -> anyhow::Result<PartialFile> {
+        let file = fs::create_dir_all(&self.directory).and_then(|()| PartialFile::open(path, Some(binary.size), known));
+        file.with_context(|| format!("create {}", path.display()))
     }
 
-    fn complete(&self, binary: &Binary, path: &Path, file: &File, verified: anyhow::Result<()>) -> anyhow::Result<()> {
-        let publish = || {
-            file.sync_all()?;
-            fs::rename(path, self.path(binary))?;
-            File::open(&self.directory)?.sync_all()
-        };
-        let outcome = verified.and_then(|()| publish().with_context(|| format!("store {}", path.display())));
-        outcome.inspect_err(|_| drop(fs::remove_file(path)))
+    fn finish(&self, file: PartialFile, binary: &Binary) -> anyhow::Result<()> {
+        let path = self.path(binary);
+        let finished = file.finish(&binary.sha256, &path, |from, to| fs::rename(from, to));
+        finished.with_context(|| format!("store the binary that release.json describes as {}", path.display()))
     }
 }
 
