@@ -205,7 +205,7 @@ impl Registry {
         let _turn = self.copies.lane.enter(space.owner()).await;
         for _ in 1..ATTEMPTS {
             match self.fetch_once(space, digest).await {
-                Err(Error::Interrupted(_) | Error::WrongDigest { .. }) => {}
+                Err(Error::Interrupted(_) | Error::WrongContent(_)) => {}
                 other => return other,
             }
         }
@@ -220,10 +220,11 @@ impl Registry {
         // No client can name this file.
         let name = format!("copy-{}", digest.hex());
         self.create_partial(space, &name).await?;
-        let mut partial = self.open_partial(space, &name).await?;
-        if partial.length < size {
-            self.check_fit(space, Usage { bytes: size - partial.length, files: 0 }, Limits::Disk).await?;
-            let range = format!("bytes={}-", partial.length);
+        let mut partial = self.open_partial(space, &name, Some(size)).await?;
+        let length = partial.file.length();
+        if length < size {
+            self.check_fit(space, Usage { bytes: size - length, files: 0 }, Limits::Disk).await?;
+            let range = format!("bytes={length}-");
             let response = self.download_from(&server, space, digest, Some(&range)).await?;
             if response.status() != StatusCode::PARTIAL_CONTENT {
                 return Err(Error::Interrupted(format!("{} responded with {}", server.name, response.status())));

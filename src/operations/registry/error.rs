@@ -7,6 +7,7 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::quantity::{Notation, Quantity};
 use coracle_apimachinery::status::{ServerFailure, Status};
 use coracle_common::cluster_images::{ErrorEntry, Errors, MAX_MANIFEST};
+use coracle_common::partial_file::ReceiveError;
 use coracle_image_format::format_size;
 use coracle_storage::objects::ObjectError;
 use coracle_store::StoreError;
@@ -41,8 +42,8 @@ pub enum Error {
     InvalidTag(String),
     #[error("the digest {0:?} is invalid: only sha256 with 64 lower-case hexadecimal digits is supported")]
     MalformedDigest(String),
-    #[error("the content has the digest {found}, not {expected}")]
-    WrongDigest { expected: Digest, found: Digest },
+    #[error(transparent)]
+    WrongContent(ReceiveError),
     #[error("{name} is {value:?}, but must be {expected}")]
     InvalidParameter { name: &'static str, value: String, expected: &'static str },
     #[error("{0} has not been pushed")]
@@ -116,6 +117,15 @@ impl From<Status> for Error {
     }
 }
 
+impl From<ReceiveError> for Error {
+    fn from(error: ReceiveError) -> Self {
+        match error {
+            ReceiveError::Io(error) => Self::Io(error),
+            other => Self::WrongContent(other),
+        }
+    }
+}
+
 impl Error {
     fn codes(&self) -> (StatusCode, &'static str) {
         match self {
@@ -124,7 +134,7 @@ impl Error {
             Self::InvalidParameter { .. } => (StatusCode::BAD_REQUEST, "UNSUPPORTED"),
             Self::UnknownNamespace(_) | Self::UnknownRepository(_) => (StatusCode::NOT_FOUND, "NAME_UNKNOWN"),
             Self::InvalidRepository(_) => (StatusCode::BAD_REQUEST, "NAME_INVALID"),
-            Self::MalformedDigest(_) | Self::WrongDigest { .. } => (StatusCode::BAD_REQUEST, "DIGEST_INVALID"),
+            Self::MalformedDigest(_) | Self::WrongContent(_) => (StatusCode::BAD_REQUEST, "DIGEST_INVALID"),
             Self::UnknownManifest(_) | Self::LostManifest(_) => (StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN"),
             Self::UnknownBlob(_) => (StatusCode::NOT_FOUND, "BLOB_UNKNOWN"),
             Self::UnknownUpload => (StatusCode::NOT_FOUND, "BLOB_UPLOAD_UNKNOWN"),

@@ -134,14 +134,10 @@ impl Files {
     }
 
     /// Gives a verified and synced file its final name.
-    pub fn publish(&self, space: &Space, partial: &str, digest: &Digest) -> io::Result<()> {
-        let source = self.path(space, Folder::Partial, partial);
-        {
-            let _moves = self.moves.lock();
-            File::open(&source)?.set_modified(SystemTime::now())?;
-            fs::rename(source, self.path(space, Folder::Blobs, digest.hex()))?;
-        }
-        self.sync(space)
+    pub fn publish(&self, source: &Path, target: &Path) -> io::Result<()> {
+        let _moves = self.moves.lock();
+        File::open(source)?.set_modified(SystemTime::now())?;
+        fs::rename(source, target)
     }
 
     /// Makes the names of the finished files durable.

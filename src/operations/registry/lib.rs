@@ -13,7 +13,7 @@
 //! | `service` | from a request to its handler |
 //! | `blobs` | downloads |
 //! | `uploads` | the requests of an upload |
-//! | `partial` | unfinished files, which are hashed while they are written |
+//! | `partial` | unfinished files: their one writer, and their room |
 //! | `files` | the folders of a namespace, and their trash |
 //! | `room` | the quota and the free disk space |
 //! | `manifests` | the requests for manifests |

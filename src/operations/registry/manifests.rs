@@ -194,7 +194,7 @@ impl Registry {
         let name = random_name();
         self.make_room(space, Usage { bytes: blob.size, files: 1 }, Limits::QuotaAndDisk).await?;
         self.create_partial(space, &name).await?;
-        let partial = self.open_partial(space, &name).await?;
+        let partial = self.open_partial(space, &name, None).await?;
         let partial = self.receive(partial, Body::full(bytes), Limits::QuotaAndDisk).await?;
         self.finish(partial, &blob.digest).await
     }

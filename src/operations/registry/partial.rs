@@ -1,14 +1,14 @@
-//! Unfinished files, which are hashed while they are written.
+//! Unfinished files: which request may write one, and whether it fits the quota and the disk.
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::{self, BufReader, Write};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
-use coracle_image_format::Hasher;
+use coracle_common::partial_file::{Checkpoint, PartialFile};
 use futures::FutureExt;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
@@ -24,8 +24,6 @@ use crate::room::{Limits, Usage};
 pub const PIECE: usize = 256 << 10;
 /// Pieces of a body that are written together, however small they are.
 const MAX_FRAMES: usize = 256;
-/// Bytes after which a file is synced. More unwritten data would delay the syncs of Raft on a slow card.
-const SYNC_INTERVAL: u64 = 16 << 20;
 /// How long a sender may be silent.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -35,8 +33,8 @@ pub struct Partials(Mutex<HashMap<(Space, String), Arc<Slot>>>);
 
 #[derive(Default)]
 struct Slot {
-    /// The hash of the file's first bytes and their number, so that the next request need not read them again.
-    hashed: Arc<tokio::sync::Mutex<Option<(Hasher, u64)>>>,
+    /// Whoever holds this lock may write the file.
+    hashed: Arc<tokio::sync::Mutex<Option<Checkpoint>>>,
     /// Changes when a request asks the present writer to stop. Its client may be gone without the connection showing it.
     takeovers: watch::Sender<()>,
 }
@@ -45,12 +43,9 @@ struct Slot {
 pub struct Partial {
     space: Space,
     name: String,
-    file: File,
-    hasher: Hasher,
-    pub length: u64,
-    unsynced: u64,
+    pub file: PartialFile,
     takeovers: watch::Receiver<()>,
-    hashed: OwnedMutexGuard<Option<(Hasher, u64)>>,
+    hashed: OwnedMutexGuard<Option<Checkpoint>>,
     _slot: Arc<Slot>,
 }
 
@@ -81,36 +76,26 @@ impl Partials {
 }
 
 impl Partial {
-    /// The digest of what has been written.
-    pub fn digest(&self) -> Digest {
-        Digest::of_hasher(&self.hasher)
-    }
-
     fn append(&mut self, registry: &Registry, frames: &[Bytes]) -> Result<()> {
         let bytes = frames.concat();
-        if let Err(error) = self.file.write_all(&bytes) {
-            // The next request reads the file again, since its length is not the hashed one.
+        let appended = self.file.append(&bytes);
+        *self.hashed = Some(self.file.checkpoint());
+        if appended.is_ok() {
+            registry.charge(&self.space, Usage { bytes: bytes.len() as u64, files: 0 });
+        } else {
             registry.usage.lock().remove(&self.space);
-            return Err(error.into());
         }
-        let added = bytes.len() as u64;
-        registry.charge(&self.space, Usage { bytes: added, files: 0 });
-        self.hasher.update(&bytes);
-        self.length += added;
-        *self.hashed = Some((self.hasher.clone(), self.length));
-        self.unsynced += added;
-        if self.unsynced >= SYNC_INTERVAL {
-            self.sync(registry)?;
-        }
-        Ok(())
+        Ok(appended?)
     }
 
-    /// After a failed sync, the kernel may have dropped the data, and a second sync would succeed.
-    fn sync(&mut self, registry: &Registry) -> Result<()> {
-        self.unsynced = 0;
-        let Err(error) = self.file.sync_data() else { return Ok(()) };
-        self.remove(registry)?;
-        Err(error.into())
+    fn finish(mut self, registry: &Registry, digest: &Digest) -> Result<()> {
+        *self.hashed = None;
+        let target = registry.files.path(&self.space, Folder::Blobs, digest.hex());
+        let finished = self.file.finish(digest.hex(), &target, |from, to| registry.files.publish(from, to));
+        if finished.is_err() {
+            registry.usage.lock().remove(&self.space);
+        }
+        Ok(finished?)
     }
 
     fn remove(&mut self, registry: &Registry) -> Result<()> {
@@ -143,27 +128,24 @@ impl Registry {
         .await
     }
 
-    /// Opens an unfinished file, and ends the request that has it open.
-    pub(crate) async fn open_partial(self: &Arc<Self>, space: &Space, name: &str) -> Result<Partial> {
+    /// Opens an unfinished file, and ends the request that has it open. `size` bounds it.
+    pub(crate) async fn open_partial(
+        self: &Arc<Self>,
+        space: &Space,
+        name: &str,
+        size: Option<u64>,
+    ) -> Result<Partial> {
         let slot = self.partials.slot(space, name);
         slot.takeovers.send_replace(());
         let takeovers = slot.takeovers.subscribe();
         let mut hashed = slot.hashed.clone().lock_owned().await;
         let (space, name) = (space.clone(), name.to_owned());
         self.blocking(move |this| {
-            let file = File::options().read(true).append(true).open(this.files.path(&space, Folder::Partial, &name));
-            let file = optional(file)?.ok_or(Error::UnknownUpload)?;
-            let length = file.metadata()?.len();
-            let hasher = match hashed.take() {
-                Some((hasher, hashed_length)) if hashed_length == length => hasher,
-                _ => {
-                    let mut hasher = Hasher::new();
-                    io::copy(&mut BufReader::with_capacity(PIECE, &file), &mut hasher)?;
-                    hasher
-                }
-            };
-            *hashed = Some((hasher.clone(), length));
-            Ok(Partial { space, name, file, hasher, length, unsynced: 0, takeovers, hashed, _slot: slot })
+            let path = this.files.path(&space, Folder::Partial, &name);
+            let file = optional(File::options().read(true).append(true).open(&path))?.ok_or(Error::UnknownUpload)?;
+            let file = PartialFile::resume(file, &path, size, hashed.take())?;
+            *hashed = Some(file.checkpoint());
+            Ok(Partial { space, name, file, takeovers, hashed, _slot: slot })
         })
         .await
     }
@@ -223,19 +205,9 @@ impl Registry {
     }
 
     /// Verifies the content and makes it a finished file. Content with another digest is removed.
-    pub(crate) async fn finish(self: &Arc<Self>, mut partial: Partial, expected: &Digest) -> Result<()> {
+    pub(crate) async fn finish(self: &Arc<Self>, partial: Partial, expected: &Digest) -> Result<()> {
         let expected = expected.clone();
-        self.blocking(move |this| {
-            let found = partial.digest();
-            if found != expected {
-                partial.remove(this)?;
-                return Err(Error::WrongDigest { expected, found });
-            }
-            partial.sync(this)?;
-            *partial.hashed = None;
-            Ok(this.files.publish(&partial.space, &partial.name, &expected)?)
-        })
-        .await
+        self.blocking(move |this| partial.finish(this, &expected)).await
     }
 
     pub(crate) async fn cancel(self: &Arc<Self>, mut partial: Partial) -> Result<()> {

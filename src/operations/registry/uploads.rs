@@ -118,7 +118,7 @@ impl Registry {
                 self.append(call, id, body, Some(digest)).await
             }
             Method::DELETE => {
-                self.cancel(self.open_partial(&call.space, &id.name).await?).await?;
+                self.cancel(self.open_partial(&call.space, &id.name, None).await?).await?;
                 Ok(Response::builder().status(StatusCode::NO_CONTENT).body(Body::empty())?)
             }
             _ => Err(Error::UnsupportedMethod),
@@ -134,10 +134,10 @@ impl Registry {
         digest: Option<Digest>,
     ) -> Result<Response<Body>> {
         let start = call.header(CONTENT_RANGE).map(range_start).transpose()?;
-        let partial = self.open_partial(&call.space, &id.name).await?;
-        if let Some(start) = start.filter(|start| *start != partial.length) {
-            let refusal = Error::WrongOffset { length: partial.length, start }.into_response();
-            let mut response = unfinished(call, id, refusal.status(), partial.length)?;
+        let partial = self.open_partial(&call.space, &id.name, None).await?;
+        if let Some(start) = start.filter(|start| *start != partial.file.length()) {
+            let refusal = Error::WrongOffset { length: partial.file.length(), start }.into_response();
+            let mut response = unfinished(call, id, refusal.status(), partial.file.length())?;
             response.headers_mut().extend(refusal.headers().clone());
             return Ok(response.map(|_| refusal.into_body()));
         }
@@ -145,9 +145,9 @@ impl Registry {
             self.check_fit(&call.space, Usage { bytes, files: 0 }, Limits::QuotaAndDisk).await?;
         }
         let partial = self.receive(partial, body, Limits::QuotaAndDisk).boxed().await?;
-        let size = partial.length;
+        let size = partial.file.length();
         let Some(digest) = digest else { return unfinished(call, id, StatusCode::ACCEPTED, size) };
-        if partial.digest() == digest {
+        if partial.file.sha256() == digest.hex() {
             self.reveal(&call.space, &digest).boxed().await?;
         }
         self.finish(partial, &digest).await?;
