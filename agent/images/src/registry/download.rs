@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, Write};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::Backoff;
-use coracle_image_format::Hasher;
+use coracle_common::partial_file::{PartialFile, ReceiveError};
 use http::header::{ACCEPT_ENCODING, CONTENT_RANGE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use nix::fcntl::{Flock, FlockArg};
@@ -79,9 +79,8 @@ pub struct Partial {
 }
 
 struct Content {
-    file: Flock<File>,
-    length: u64,
-    hash: Hasher,
+    file: PartialFile,
+    _flock: Flock<File>,
 }
 
 impl Partial {
@@ -98,11 +97,9 @@ impl Partial {
         let lock = locks.lock(&path).await;
         let size = blob.size;
         let partial = blocking(move || {
-            let mut content = Content { file: open_locked(&path)?, length: 0, hash: Hasher::new() };
-            content.length = io::copy(&mut (&*content.file).take(size.saturating_add(1)), &mut content.hash)?;
-            if content.length > size {
-                content.restart()?;
-            }
+            let flock = open_locked(&path)?;
+            let content =
+                Content { file: PartialFile::resume(flock.try_clone()?, &path, Some(size), None)?, _flock: flock };
             Ok(Self { content: Arc::new(Mutex::new(content)), path, _lock: lock })
         });
         let partial = partial.await?;
@@ -112,7 +109,7 @@ impl Partial {
 
     /// Bytes that are there.
     pub fn length(&self) -> u64 {
-        self.content.lock().length
+        self.content.lock().file.length()
     }
 
     /// The content from its start. Verified once [`download`] has succeeded.
@@ -131,45 +128,32 @@ impl Partial {
     }
 
     /// Writes a piece and gives its memory back.
-    async fn append(&self, mut piece: Vec<u8>) -> Result<Vec<u8>, RegistryError> {
+    async fn append(&self, mut piece: Vec<u8>) -> Result<Vec<u8>, ReceiveError> {
         let content = self.content.clone();
-        let written = blocking(move || {
-            let mut content = content.lock();
-            content.file.write_all(&piece)?;
-            content.hash.update(&piece);
-            content.length += piece.len() as u64;
+        let written = coracle_tasks::spawn_blocking(move || -> Result<_, ReceiveError> {
+            content.lock().file.append(&piece)?;
             piece.clear();
             Ok(piece)
         });
-        written.await.map_err(io_error)
+        written.await.map_err(io::Error::other)?
     }
 
     /// Drops what is there.
     pub(crate) fn restart(&self, progress: &Progress) -> Result<(), RegistryError> {
         let mut content = self.content.lock();
-        progress.received.fetch_sub(content.length, Ordering::Relaxed);
-        content.restart().map_err(io_error)
+        progress.received.fetch_sub(content.file.length(), Ordering::Relaxed);
+        content.file.restart().map_err(io_error)
     }
 
     fn is_whole(&self, blob: &Blob) -> bool {
-        let content = self.content.lock();
-        content.length == blob.size && content.hash.digest() == blob.digest
-    }
-}
-
-impl Content {
-    fn restart(&mut self) -> io::Result<()> {
-        self.file.set_len(0)?;
-        self.file.rewind()?;
-        (self.length, self.hash) = (0, Hasher::new());
-        Ok(())
+        blob.digest.strip_prefix("sha256:").is_some_and(|sha256| self.content.lock().file.verify(sha256).is_ok())
     }
 }
 
 /// Opens a file that nobody else has locked. It may have been finished and removed while we waited.
 fn open_locked(path: &Path) -> io::Result<Flock<File>> {
     loop {
-        let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+        let file = File::options().read(true).append(true).create(true).open(path)?;
         let file = Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
         if fs::metadata(path).is_ok_and(|now| file.metadata().is_ok_and(|held| now.ino() == held.ino())) {
             return Ok(file);
@@ -263,18 +247,18 @@ async fn receive(
         let chunk = response.chunk().await;
         if let Ok(Some(chunk)) = &chunk {
             length += chunk.len() as u64;
-            if length > blob.size {
-                let error = format!("{request} is larger than the {} bytes stated in its manifest", blob.size);
-                return Err(RegistryError::Damaged(error));
-            }
             piece.extend_from_slice(chunk);
         }
         let slow = since.elapsed() > PIECE_TIMEOUT;
-        if matches!(chunk, Ok(Some(_))) && piece.len() < PIECE && !slow {
+        if matches!(chunk, Ok(Some(_))) && piece.len() < PIECE && length <= blob.size && !slow {
             continue;
         }
-        progress.received.fetch_add(piece.len() as u64, Ordering::Relaxed);
-        piece = partial.append(piece).await?;
+        let bytes = piece.len() as u64;
+        piece = partial.append(piece).await.map_err(|error| match error {
+            ReceiveError::Io(error) => io_error(error),
+            other => RegistryError::Damaged(format!("{request}: {other}")),
+        })?;
+        progress.received.fetch_add(bytes, Ordering::Relaxed);
         since = Instant::now();
         let broken = |why: &str| RegistryError::interrupted(request.clone(), why);
         match chunk {
