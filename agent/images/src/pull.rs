@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use coracle_common::cluster_images::is_in_domain;
+use coracle_common::pull_failure::PullFailure;
 use coracle_image_format::archive::{MAX_JSON, architecture, decompressed, digest_of};
 use coracle_image_format::bounds::check_room;
 use coracle_image_format::manifest::{Descriptor, ImageManifest, MAX_MANIFEST, Manifest, Search, accept};
@@ -256,7 +257,11 @@ impl Puller {
             unreachable = matches!(error, RegistryError::Transport { .. }).then_some(endpoint);
             failures.push(error);
         }
-        Err(unresolved(if failures.is_not_found() { format!("{full}: not found") } else { failures.to_string() }))
+        Err(unresolved(if failures.is_not_found() {
+            format!("{full}: {}", PullFailure::NotFound)
+        } else {
+            failures.to_string()
+        }))
     }
 
     /// Brings configuration and layers, then names the image.
@@ -467,7 +472,7 @@ pub(crate) async fn find_manifest(name: &Reference, attempt: &Attempt) -> Result
             }
         }
         let next = search.next_digest().ok_or_else(|| {
-            RegistryError::Damaged(format!("no match for platform linux/{} in manifest", architecture()))
+            RegistryError::Damaged(format!("{} linux/{} in manifest", PullFailure::NoPlatform, architecture()))
         })?;
         manifest = fetch_manifest(attempt, &next, Some(&next)).await?.1;
     }

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::mirror;
 use coracle_apimachinery::ordering::Gather;
+use coracle_common::pull_failure::PullFailure;
 use coracle_common::{cluster_images, files};
 use coracle_host::tree;
 use coracle_image_format::config::ParsedConfig;
@@ -192,8 +193,8 @@ impl ImageStore {
         }
         let name = Reference::parse(reference)?;
         if name.name.starts_with(BUILTIN_PREFIX) {
-            let why = "no such built-in image; try coracle.local/hello";
-            return self.find(reference)?.map(Some).ok_or_else(|| not_found(why));
+            let why = format!("{}; try coracle.local/hello", PullFailure::NotBuiltIn);
+            return self.find(reference)?.map(Some).ok_or_else(|| not_found(&why));
         }
         if policy == PullPolicy::Always {
             return Ok(None);

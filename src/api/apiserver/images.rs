@@ -3,6 +3,7 @@
 use coracle_apimachinery::status::Status;
 use coracle_auth::{Decision, UserInfo};
 use coracle_common::cluster_images::POD_HEADER;
+use coracle_common::pull_failure::PullFailure;
 use coracle_storage::objects::{Metadata, Objects};
 use http::HeaderMap;
 use serde::Deserialize;
@@ -51,9 +52,7 @@ pub(crate) async fn decide_for_pod(
         format!("allow it with `kubectl -n {namespace} create rolebinding NAME --clusterrole={role} {subject}`")
     };
     // A node can create a mirror pod in any namespace.
-    let as_node = || {
-        format!("static pods and pulls without a pod have the rights of the node; {}", grant("--group=system:nodes"))
-    };
+    let as_node = || format!("{}; {}", PullFailure::NodeDenied, grant("--group=system:nodes"));
     let Some((namespace, name)) = headers.get(POD_HEADER).and_then(|value| value.to_str().ok()?.split_once('/')) else {
         return decide(false, as_node());
     };

@@ -8,6 +8,7 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::{Backoff, Client, Exchange, Failure};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::cluster_images::{self, BASE, DOMAIN, Errors, POD_HEADER};
+use coracle_common::pull_failure::PullFailure;
 use coracle_host::contact::Contact;
 use coracle_image_format::Reference;
 use coracle_image_format::manifest::accept;
@@ -61,12 +62,12 @@ pub struct Grant {
 pub enum LookupError {
     #[error("the name lacks a namespace: pushed images are named {DOMAIN}/NAMESPACE/REPOSITORY[:TAG]")]
     NoNamespace,
-    #[error("not found in the cluster: push it with `coracle images push -n {namespace} FILE|NAME --name {name}`")]
+    #[error("{reason}: push it with `coracle images push -n {namespace} FILE|NAME --name {name}`", reason = PullFailure::NotPushed)]
     NotPushed { namespace: String, name: String },
-    #[error("not found in the cluster: {0}; pushed images are named {DOMAIN}/NAMESPACE/REPOSITORY[:TAG]")]
+    #[error("{reason}: {0}; pushed images are named {DOMAIN}/NAMESPACE/REPOSITORY[:TAG]", reason = PullFailure::NotPushed)]
     UnknownNamespace(String),
     /// With the server's reason and remedy.
-    #[error("denied by the cluster: {0}")]
+    #[error("{reason}: {0}", reason = PullFailure::PodDenied)]
     Denied(String),
     /// Any other refusal.
     #[error("the server refused the request: {0}")]

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use coracle_common::pull_failure::PullFailure;
 use http::header::RETRY_AFTER;
 use http::{HeaderMap, StatusCode};
 use serde_json::Value;
@@ -26,7 +27,7 @@ pub enum RegistryError {
     #[error("unexpected status from {request}: {status}{message}")]
     Status { request: String, status: StatusCode, message: String, retry_after: Option<Duration> },
     /// No credentials were accepted.
-    #[error("pull access denied, repository does not exist or may require authorization: {0}")]
+    #[error("{reason}, repository does not exist or may require authorization: {0}", reason = PullFailure::Unauthorized)]
     Unauthorized(String),
     /// The token service issued no token.
     #[error("failed to authorize: {0}")]

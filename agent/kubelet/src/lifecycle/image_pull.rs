@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use coracle_apimachinery::budget;
 use coracle_common::cluster_images::is_in_domain;
 use coracle_common::pod::containers;
+use coracle_common::pull_failure::{AS_PUSHED, EVENT_PREFIX};
 use coracle_host::events::EventType;
 use coracle_image_format::reference::{is_digest, is_identifier};
 use coracle_image_format::{ImageError, ImageResult, Reference, format_size};
@@ -154,7 +155,7 @@ impl Attempt<'_> {
         let in_cluster = match Box::pin(self.pushed_equivalent(name.as_ref())).await {
             Ok(Some(source)) => return Box::pin(self.take(source)).await,
             Err(AttemptError::BackOff(waiting)) => return Err(AttemptError::BackOff(waiting)),
-            Err(AttemptError::Lookup(ImageError::Pull { why, .. })) => format!("; as a pushed image: {why}"),
+            Err(AttemptError::Lookup(ImageError::Pull { why, .. })) => format!("{AS_PUSHED}{why}"),
             _ => String::new(),
         };
         resolved?;
@@ -255,7 +256,7 @@ impl Attempt<'_> {
         let (reason, message) = match error {
             ImageError::NeverPull { .. } => ("ErrImageNeverPull", error.to_string()),
             ImageError::InvalidName { .. } => ("InspectFailed", error.to_string()),
-            ImageError::Pull { why, .. } => ("Failed", format!("Failed to pull image {:?}: {why}", self.reference)),
+            ImageError::Pull { why, .. } => ("Failed", format!("{EVENT_PREFIX} {:?}: {why}", self.reference)),
             _ => ("Failed", error.to_string()),
         };
         self.event(EventType::Warning, reason, message);

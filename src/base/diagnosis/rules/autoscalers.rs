@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use coracle_apimachinery::client::Failure;
 use coracle_common::findings::Code;
 
 use super::{OVERDUE, SETTLED, detail, list};
@@ -59,9 +60,8 @@ fn conflict<'a>(rivals: &[&'a Autoscaler], faults: &mut Faults<'a>) {
     rivals.iter().for_each(|rival| faults.affect(fault, rival.id()));
 }
 
-/// Parts of the controller's messages.
+/// A part of the controller's message, as in upstream.
 const NO_REQUEST: &str = "missing request for";
-const NO_API: &str = "the API server returned 404: 404 page not found";
 
 impl Autoscaler {
     pub(crate) fn target(&self) -> Ref<'_> {
@@ -85,7 +85,8 @@ fn examine<'a>(cluster: &Cluster<'a>, autoscaler: &'a Autoscaler) -> Option<Faul
             reason if reason.ends_with("ResourceMetric") => "",
             _ => "custom.",
         };
-        let why = inactive.message.replace(NO_API, &format!("nothing serves the API {group}metrics.k8s.io"));
+        let no_api = Failure::parse(404, b"404 page not found").message;
+        let why = inactive.message.replace(&no_api, &format!("nothing serves the API {group}metrics.k8s.io"));
         let what = format!("cannot get its metric, so it does not scale {target}{}", detail(&why));
         let missing = |remedy| fault(Code::AutoscalerMetricMissing, what, remedy);
         if inactive.message.contains(NO_REQUEST) {

@@ -3,6 +3,7 @@
 use coracle_apimachinery::redact;
 use coracle_common::cluster_images::{self, DOMAIN};
 use coracle_common::findings::Code;
+use coracle_common::pull_failure::{EVENT_PREFIX, PullFailure};
 use coracle_image_format::BUILTIN_PREFIX;
 use coracle_image_format::Reference;
 
@@ -34,7 +35,7 @@ struct Holder<'a> {
 }
 
 pub(super) fn unavailable<'a>(subject: &Subject<'_, 'a>, container: &Container, waiting: &Waiting) -> Fault<'a> {
-    let is_failure = |event: &&Event| event.message.starts_with("Failed to pull image");
+    let is_failure = |event: &&Event| event.message.starts_with(EVENT_PREFIX);
     let event = events_of(subject, &container.name).find(is_failure).filter(|_| &*waiting.reason == "ImagePullBackOff");
     let why = event.map_or(&*waiting.message, |event| &event.message);
     let case = Case { subject, container, reason: &waiting.reason, why };
@@ -43,7 +44,7 @@ pub(super) fn unavailable<'a>(subject: &Subject<'_, 'a>, container: &Container, 
     }
     match Reference::parse(&container.image) {
         Ok(name) if cluster_images::is_in_domain(&name.name) => case.pushed(&name),
-        Ok(name) if name.name.starts_with(BUILTIN_PREFIX) && case.says(&["no such built-in image"]) => {
+        Ok(name) if name.name.starts_with(BUILTIN_PREFIX) && case.failure() == Some(PullFailure::NotBuiltIn) => {
             let rest = container.image.trim_start_matches(BUILTIN_PREFIX);
             let namespace = if rest.contains('/') { String::new() } else { format!("{}/", case.namespace()) };
             case.to_edit(
@@ -79,17 +80,10 @@ impl<'a> Case<'_, '_, 'a> {
         &self.subject.pod.node_name
     }
 
-    fn says(&self, words: &[&str]) -> bool {
-        // The kubelet appends the cluster's response to that of a loopback registry.
-        let mut why = self.why.split("; as a pushed image").next().unwrap_or_default().to_ascii_lowercase();
-        // The image's own name may contain such a word.
-        if let Ok(name) = Reference::parse(&self.container.image) {
-            let path = short_path(&name);
-            for part in [name.host().to_ascii_lowercase(), format!("/{path}"), format!("\"{path}")] {
-                why = why.replace(&part, "");
-            }
-        }
-        words.iter().any(|word| why.contains(word))
+    fn failure(&self) -> Option<PullFailure> {
+        let Ok(name) = Reference::parse(&self.container.image) else { return PullFailure::find(self.why, &[]) };
+        let path = short_path(&name);
+        PullFailure::find(self.why, &[name.host().to_ascii_lowercase(), format!("/{path}"), format!("\"{path}")])
     }
 
     /// A text that is no image reference is a user's value, and may contain a password.
@@ -125,34 +119,31 @@ impl<'a> Case<'_, '_, 'a> {
             return self
                 .to_edit("", "remove imagePullPolicy: Never, so that the node pulls the image from the cluster");
         }
-        if self.says(&["static pods"]) {
-            return self.to_retry(&format!(
+        let command = format!("`coracle images push -n {namespace} FILE|NAME --name {rest}`");
+        match self.failure() {
+            Some(PullFailure::NodeDenied) => self.to_retry(&format!(
                 "let static pods use these images with `coracle kubectl -n {namespace} create rolebinding pull-nodes \
                  --clusterrole system:coracle:image-puller --group system:nodes`"
-            ));
-        }
-        if self.says(&["denied by the cluster"]) && namespace != own {
-            let account = &*self.subject.pod.spec.service_account_name;
-            let account = if account.is_empty() { "default" } else { account };
-            let remedy = format!(
-                "let the pod use the images of the namespace {namespace} with `coracle kubectl -n {namespace} create \
-                 rolebinding pull-{own}-{account} --clusterrole system:coracle:image-puller --serviceaccount \
-                 {own}:{account}`; or {}",
-                push(own, rest)
-            );
-            return self.to_edit("", &remedy);
-        }
-        let command = format!("`coracle images push -n {namespace} FILE|NAME --name {rest}`");
-        if self.says(&["no match for platform"]) {
-            self.to_retry(&format!("push an image that was built for {} with {command}", architecture(self.subject)))
-        } else if self.says(&["not found in the cluster"]) {
-            self.to_retry(&format!(
+            )),
+            Some(PullFailure::PodDenied) if namespace != own => {
+                let account = &*self.subject.pod.spec.service_account_name;
+                let account = if account.is_empty() { "default" } else { account };
+                let remedy = format!(
+                    "let the pod use the images of the namespace {namespace} with `coracle kubectl -n {namespace} create \
+                     rolebinding pull-{own}-{account} --clusterrole system:coracle:image-puller --serviceaccount \
+                     {own}:{account}`; or {}",
+                    push(own, rest)
+                );
+                self.to_edit("", &remedy)
+            }
+            Some(PullFailure::NoPlatform) => self
+                .to_retry(&format!("push an image that was built for {} with {command}", architecture(self.subject))),
+            Some(PullFailure::NotPushed) => self.to_retry(&format!(
                 "compare the name with `coracle images ls --cluster -A`, or push the image with {command}"
-            ))
-        } else {
-            self.to_retry(
+            )),
+            _ => self.to_retry(
                 "correct what the message names; `coracle status` on a server reports missing files of images",
-            )
+            ),
         }
     }
 
@@ -202,7 +193,11 @@ impl<'a> Case<'_, '_, 'a> {
 
     /// The remedy if the response of a registry is the cause. Docker Hub also denies a name that only a local build has.
     fn registry_failure(&self, name: &Reference) -> Option<&'static str> {
-        let may_be_local = self.is_short() && !self.says(&["too many requests", "toomanyrequests", "x509", "platform"]);
+        let is_of_registry = matches!(
+            self.failure(),
+            Some(PullFailure::RateLimited | PullFailure::UntrustedCertificate | PullFailure::NoPlatform)
+        );
+        let may_be_local = self.is_short() && !is_of_registry;
         if may_be_local || name.loopback_repository().is_some() { None } else { self.specific_remedy() }
     }
 
@@ -310,20 +305,18 @@ impl<'a> Case<'_, '_, 'a> {
 
     /// `None` if no registry has responded.
     fn specific_remedy(&self) -> Option<&'static str> {
-        let remedies: [(&[&str], &str); 5] = [
-            (
-                &["too many requests", "toomanyrequests"],
-                "sign in to the registry with imagePullSecrets, or use a mirror",
-            ),
-            (&["platform"], "use an image that was built for the node's architecture"),
-            (&["x509", "certificate"], "give the nodes the registry's CA in registries.yaml, or correct the image"),
-            (
-                &["denied", "unauthorized", "authoriz"],
-                "correct the image's name, or add its registry's imagePullSecrets",
-            ),
-            (&["not found", "manifest unknown"], "correct the image's name or tag"),
-        ];
-        remedies.into_iter().find(|(words, _)| self.says(words)).map(|(_, remedy)| remedy)
+        Some(match self.failure()? {
+            PullFailure::RateLimited => "sign in to the registry with imagePullSecrets, or use a mirror",
+            PullFailure::NoPlatform => "use an image that was built for the node's architecture",
+            PullFailure::UntrustedCertificate => {
+                "give the nodes the registry's CA in registries.yaml, or correct the image"
+            }
+            PullFailure::Unauthorized => "correct the image's name, or add its registry's imagePullSecrets",
+            PullFailure::NotFound => "correct the image's name or tag",
+            PullFailure::NotBuiltIn | PullFailure::NodeDenied | PullFailure::PodDenied | PullFailure::NotPushed => {
+                return None;
+            }
+        })
     }
 
     fn missing_secret(&self) -> Option<Fault<'a>> {

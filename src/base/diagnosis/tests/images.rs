@@ -164,7 +164,12 @@ fn a_pushed_name_has_its_own_remedies() {
             "failed to resolve reference \"127.0.0.1:4000/shop/app:1\"",
             "correct what the message",
         ),
-        ("shop/app:1", "Always", "denied by the cluster: static pods have the rights of the node", "system:nodes"),
+        (
+            "shop/app:1",
+            "Always",
+            "denied by the cluster: static pods and pulls without a pod have the rights of the node",
+            "system:nodes",
+        ),
         ("shop/app:1", "Never", "", "remove imagePullPolicy: Never"),
     ] {
         let image = format!("cluster.coracle.local/{name}");
