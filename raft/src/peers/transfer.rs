@@ -86,10 +86,10 @@ pub(crate) async fn outgoing(peer: u64, vote: &RaftVote, path: &Path) -> io::Res
 pub(crate) async fn receive(peer: u64, mut body: Incoming, path: &Path) -> io::Result<(RaftVote, SnapshotFile)> {
     let mut piece = BytesMut::new();
     let mut has_more = fill(&mut piece, &mut body).await?;
-    let mut head = piece.split_to(HEAD.min(piece.len())).freeze();
-    if head.len() < HEAD {
+    if piece.len() < HEAD {
         return Err(cut_short());
     }
+    let mut head = piece.split_to(HEAD).freeze();
     let vote = take_vote(&mut head)?;
     let total = u64_of(&mut head)?;
     let mut partial = PartialFile::create_async(path, Some(total)).await?;

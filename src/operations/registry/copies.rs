@@ -205,7 +205,7 @@ impl Registry {
         let _turn = self.copies.lane.enter(space.owner()).await;
         for _ in 1..ATTEMPTS {
             match self.fetch_once(space, digest).await {
-                Err(Error::Interrupted(_) | Error::WrongContent(_)) => {}
+                Err(Error::Interrupted(_) | Error::WrongDigest { .. } | Error::WrongContent(_)) => {}
                 other => return other,
             }
         }

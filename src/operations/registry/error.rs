@@ -42,6 +42,9 @@ pub enum Error {
     InvalidTag(String),
     #[error("the digest {0:?} is invalid: only sha256 with 64 lower-case hexadecimal digits is supported")]
     MalformedDigest(String),
+    #[error("the content has the digest {found}, not {expected}")]
+    WrongDigest { expected: Digest, found: Digest },
+    /// A file that was received has another size or digest than it should.
     #[error(transparent)]
     WrongContent(ReceiveError),
     #[error("{name} is {value:?}, but must be {expected}")]
@@ -134,7 +137,9 @@ impl Error {
             Self::InvalidParameter { .. } => (StatusCode::BAD_REQUEST, "UNSUPPORTED"),
             Self::UnknownNamespace(_) | Self::UnknownRepository(_) => (StatusCode::NOT_FOUND, "NAME_UNKNOWN"),
             Self::InvalidRepository(_) => (StatusCode::BAD_REQUEST, "NAME_INVALID"),
-            Self::MalformedDigest(_) | Self::WrongContent(_) => (StatusCode::BAD_REQUEST, "DIGEST_INVALID"),
+            Self::MalformedDigest(_) | Self::WrongDigest { .. } | Self::WrongContent(_) => {
+                (StatusCode::BAD_REQUEST, "DIGEST_INVALID")
+            }
             Self::UnknownManifest(_) | Self::LostManifest(_) => (StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN"),
             Self::UnknownBlob(_) => (StatusCode::NOT_FOUND, "BLOB_UNKNOWN"),
             Self::UnknownUpload => (StatusCode::NOT_FOUND, "BLOB_UPLOAD_UNKNOWN"),
