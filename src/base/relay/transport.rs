@@ -35,7 +35,7 @@ pub enum Route {
     Through(String),
     /// The cluster's switch is off.
     Disabled,
-    /// No server relays to the node: it is down, they share no server, or a release is too old.
+    /// No server relays to the node: it is down, or they share no server.
     Unreachable,
 }
 

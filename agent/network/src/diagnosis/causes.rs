@@ -22,8 +22,7 @@ use crate::proxy::tables::{NF_FORWARD, NF_INPUT};
 use crate::recall;
 
 const WIREGUARD_REMEDY: &str = "check that UDP port 51820 passes between the nodes (`wg show` lists the handshakes), \
-    or that the relay is on (docs/networking.md) and both nodes reach the same server; a node of a release without \
-    the relay needs an upgrade to use it";
+    or that the relay is on (docs/networking.md) and both nodes reach the same server";
 const WEB_PORTS: [u16; 2] = [80, 443];
 
 impl Setup {

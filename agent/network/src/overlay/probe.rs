@@ -85,8 +85,7 @@ const BLOCKED: Problem = Problem {
     code: Code::OverlayUnreachable,
     what: "the machine responds, but no traffic passes through the overlay",
     remedy: "check that UDP port 8472 passes between the nodes (security groups; some hypervisors use that port \
-             themselves), or that the relay is on (docs/networking.md) and both nodes reach the same server; a node of \
-             a release without the relay needs an upgrade to use it",
+             themselves), or that the relay is on (docs/networking.md) and both nodes reach the same server",
 };
 const TOO_LARGE: Problem = Problem {
     code: Code::OverlayMtu,

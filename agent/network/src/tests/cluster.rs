@@ -442,7 +442,7 @@ fn a_path_that_is_blocked_or_too_narrow_is_found_out() {
     assert!(ask().problem().unwrap().remedy.contains("MTU"));
     far.command("nft add rule inet firewall input udp dport 8472 drop");
     let remedy = ask().problem().unwrap().remedy;
-    assert!(remedy.contains("8472") && remedy.contains("needs an upgrade"), "{remedy}");
+    assert!(remedy.contains("8472") && remedy.contains("the relay is on"), "{remedy}");
     far.command("nft flush chain inet firewall input");
     far.command("nft add rule inet firewall input iifname co4* meta l4proto udp drop");
     assert!(ask().problem().unwrap().remedy.contains("checksums"));

@@ -25,8 +25,7 @@ pub enum Target {
 /// A probe that failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// The code of its finding; `unclassified` from an earlier release.
-    #[serde(default)]
+    /// The code of its finding.
     pub code: AnyCode,
     /// Where it went.
     pub target: Target,

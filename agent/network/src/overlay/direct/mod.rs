@@ -3,7 +3,7 @@
 //! A shared subnet is no proof: clouds and hypervisors drop packets whose source is not the machine's. So two nodes exchange packets
 //! between their pod ranges, addressed to each other's machine. The source is the last address of the range, which has a direct route of
 //! its own from the start, so these packets pass a strict `rp_filter` while the pods still use VXLAN. Both nodes then switch
-//! together, because such a filter accepts only the path that the node itself would take. A node of an earlier version never responds.
+//! together, because such a filter accepts only the path that the node itself would take.
 //!
 //! The repeated proof is a datagram that the peer, or its kernel, must answer over the segment. It holds while the peer's agent is down,
 //! and fails when the segment starts to filter, a machine starts to masquerade, or the peer returns to VXLAN.

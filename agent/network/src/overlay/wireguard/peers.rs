@@ -23,7 +23,7 @@ const SESSION_LIFETIME: Duration = Duration::from_secs(180);
 pub enum Detour {
     /// Its datagrams go to the proxy at this address.
     Relayed(SocketAddr),
-    /// No server relays to it. It may have been rolled back to a release without the relay, so WireGuard's own search applies.
+    /// No server relays to it, so WireGuard's own search applies.
     RelayLost,
     /// It has left the relay for this endpoint.
     Returning(SocketAddr),

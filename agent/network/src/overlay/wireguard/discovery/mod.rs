@@ -308,7 +308,7 @@ impl Discovery {
         }
     }
 
-    /// A node in the same private network sees no public endpoint. The sample is random, since older releases do not respond.
+    /// A node in the same private network sees no public endpoint. The sample is random, so that silent nodes do not block it.
     fn query_observers(&mut self) {
         let mut direct: Vec<_> = self.contacts.iter().filter(|(_, contact)| !contact.is_relayed).collect();
         direct.retain(|(_, contact)| contact.observed.is_some());
