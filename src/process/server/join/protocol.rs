@@ -30,8 +30,7 @@ pub struct ServerRequest {
     /// The addresses of its `--node-external-ip`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub external: Vec<SocketAddr>,
-    /// Whether it has `--witness`; earlier versions do not report it.
-    #[serde(default)]
+    /// Whether it has `--witness`.
     pub is_witness: bool,
 }
 
