@@ -144,7 +144,6 @@ fn settings(family: Family, address: &str) -> Settings {
         overlay_ip: None,
         gateway: None,
         ingress_source: None,
-        translates_ingress: false,
         redirects: None,
     }
 }

@@ -66,9 +66,6 @@ struct Inner {
     detoured: watch::Sender<Option<DetouredServices>>,
     scrapers: watch::Sender<Scrapers>,
     own_node_changes: watch::Sender<()>,
-    /// The cluster is known to lack the default `pod-network`. Its pods may have invalid annotations, and its kernels no queues.
-    ignores_bandwidth: Mutex<bool>,
-    recorder: OnceLock<coracle_host::events::Recorder>,
     /// Cancelled when the last known objects are on disk, after shutdown.
     recorded: CancellationToken,
 }
@@ -129,8 +126,6 @@ impl Network {
                 detoured: watch::Sender::default(),
                 scrapers: watch::Sender::default(),
                 own_node_changes: watch::Sender::default(),
-                ignores_bandwidth: Mutex::default(),
-                recorder: OnceLock::new(),
                 recorded,
             }),
         }

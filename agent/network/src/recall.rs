@@ -79,12 +79,11 @@ pub const NAMESPACES: Collection = Collection {
     folder: "namespaces",
     keep: &[
         &["metadata", "annotations", WiderDefault::KubeletPort.annotation()],
-        &["metadata", "annotations", WiderDefault::ProxySource.annotation()],
-        &["metadata", "annotations", WiderDefault::CadvisorSeries.annotation()],
-        &["metadata", "annotations", WiderDefault::PodNetwork.annotation()],
-        &["metadata", "annotations", WiderDefault::SoftEviction.annotation()],
+        &["metadata", "annotations", coracle_apimachinery::defaults::PROXY_SOURCE],
+        &["metadata", "annotations", coracle_apimachinery::defaults::POD_NETWORK],
         &["metadata", "annotations", WiderDefault::Relay.annotation()],
         &["metadata", "annotations", WiderDefault::FastPath.annotation()],
+        &["metadata", "annotations", coracle_apimachinery::defaults::MIGRATED],
         &["metadata", "annotations", coracle_apimachinery::defaults::POD_ENCRYPTION],
     ],
 };

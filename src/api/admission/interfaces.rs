@@ -73,9 +73,6 @@ pub trait ObjectInterfaces: Send + Sync {
     /// A value has the wrong type.
     fn unknown_fields(&self, object: &Value, form: &Form) -> Result<Vec<String>, String>;
 
-    /// Whether rules that earlier releases did not check refuse this request. Reads the store.
-    fn is_strict(&self) -> bool;
-
     /// The kind of a served resource (named by its plural).
     fn kind_of(&self, resource: &GroupVersion) -> Option<GroupVersion>;
 
@@ -151,10 +148,6 @@ pub mod testing {
 
         fn unknown_fields(&self, _: &Value, _: &Form) -> Result<Vec<String>, String> {
             Ok(Vec::new())
-        }
-
-        fn is_strict(&self) -> bool {
-            true
         }
 
         fn kind_of(&self, _: &GroupVersion) -> Option<GroupVersion> {

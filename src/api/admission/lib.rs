@@ -233,7 +233,7 @@ impl Admission {
                 return Ok(warnings);
             }
             // Boxed: their state is large, and most clusters have none of them.
-            warnings.extend(Box::pin(policy::mutating::mutate(policies, world, request, &mut rounds)).await?);
+            Box::pin(policy::mutating::mutate(policies, world, request, &mut rounds)).await?;
             warnings.extend(Box::pin(webhooks::mutating::mutate(hooks, world, request, &mut rounds)).await?);
             if rounds.is_again || !rounds.wanted {
                 return Ok(warnings);

@@ -54,14 +54,6 @@ impl Harness {
         Harness { server }
     }
 
-    /// With the namespace `kube-system`, which decides whether the stricter rules refuse a write, as in a new cluster, or only warn.
-    pub async fn with_strict_validation(is_on: bool) -> Harness {
-        let (harness, default) = (Harness::new(), coracle_apimachinery::defaults::WiderDefault::StrictValidation);
-        let metadata = json!({"name": "kube-system", "annotations": {default.annotation(): is_on.to_string()}});
-        assert_eq!(harness.post("/api/v1/namespaces", json!({ "metadata": metadata })).await.0, 201);
-        harness
-    }
-
     pub async fn raw(&self, method: &str, url: &str, headers: &[(&str, &str)], body: String) -> Response<Body> {
         self.raw_as(&Identity::apiserver(), method, url, headers, body).await
     }

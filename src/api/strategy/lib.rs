@@ -30,7 +30,7 @@
 //! | [`resources`] | amounts: requests and limits, LimitRanges, ResourceQuotas |
 //! | [`service`] | Services, their addresses and node ports |
 //! | [`storage`] | kinds of `storage.k8s.io` |
-//! | [`stricter`] | rules that only warn in an upgraded cluster |
+//! | [`stricter`] | rules that refuse only new violations |
 //! | [`volume`] | PersistentVolumes, claims, and the kinds of volumes |
 //! | [`warnings`] | what is accepted, but deprecated or probably a mistake |
 //! | [`workload`] | what has a selector, a template and a count |

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use coracle_apimachinery::client::watch::Target;
-use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
+use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::json::{self, canonical_base64, items, text};
 use coracle_apimachinery::names;
 use coracle_routes::cluster::{self, InvalidValue, NAME};
@@ -118,7 +118,7 @@ impl Settings {
             return vec![Input::Config];
         }
         let mut inputs = vec![Input::Config, Input::Namespace, Input::Chart, Input::Pods];
-        if self.applies() {
+        if !config.is_null() {
             let secrets = items(&config["spec"]["valuesSecrets"]).take(SECRETS_MAX).map(|entry| text(entry, "name"));
             let secrets = secrets.filter(|name| names::dns1123_subdomain(name).is_empty());
             inputs.extend(secrets.map(|name| Input::Secret(name.to_owned())).chain([Input::Record]));
@@ -126,13 +126,7 @@ impl Settings {
         inputs
     }
 
-    /// Whether there is a HelmChartConfig that takes effect.
-    fn applies(&self) -> bool {
-        let annotations = &self.get(&Input::Namespace)["metadata"]["annotations"];
-        annotations[WiderDefault::TraefikChart.annotation()] == "true" && !self.get(&Input::Config).is_null()
-    }
-
-    /// The object, once all inputs have been listed. Beside those of [`cluster::digest`] it has the fields `error` and `isDormant`.
+    /// The object, once all inputs have been listed. Beside those of [`cluster::digest`] it has the field `error`.
     pub(crate) fn digest(&mut self) -> Option<Value> {
         self.is_current = true;
         if !self.watched.contains(&Input::Namespace) {
@@ -140,9 +134,8 @@ impl Settings {
             (self.valid, self.unsaved) = (None, None);
             return None;
         }
-        let annotations = self.get(&Input::Namespace)["metadata"]["annotations"].clone();
-        let (config, applies) = (self.get(&Input::Config), self.applies());
-        let (uid, is_dormant) = (config["metadata"]["uid"].clone(), !applies && !config.is_null());
+        let config = self.get(&Input::Config);
+        let (uid, applies) = (config["metadata"]["uid"].clone(), !config.is_null());
         let digest = match applies {
             true => self.values(&config["spec"]).and_then(|values| cluster::digest(&values).map_err(Error::Value)),
             false => Ok(json!({})),
@@ -153,13 +146,10 @@ impl Settings {
         self.valid = self.valid.take().or(recorded);
         let mut object = self.valid.clone().unwrap_or_else(|| json!({"spec": {"isBroken": true}}));
         object["metadata"] = json!({"namespace": NAMESPACE, "name": NAME, "uid": uid});
-        object["isDormant"] = is_dormant.into();
         object["error"] = error.map(|error| error.to_string()).into();
         object["spec"]["isScraped"] = self.is_scraped.into();
         object["spec"]["hasTraefik"] = [Input::Chart, Input::Pods].iter().any(|it| *self.get(it) == true).into();
-        for key in WiderDefault::ALL.iter().map(|default| default.annotation()) {
-            object["spec"]["defaults"][key] = annotations[key].clone();
-        }
+        object["spec"]["defaults"] = cluster::switches(|switch| switch.is_on_in(self.get(&Input::Namespace)));
         Some(object)
     }
 

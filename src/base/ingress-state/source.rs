@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
-use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::load_balancer::METALLB_DEFINITION;
 use coracle_apimachinery::{budget, json, names};
 use coracle_common::ingress::NAMESPACE;
@@ -128,8 +127,7 @@ impl Source {
     }
 
     fn stands_for_traefik(&self) -> bool {
-        let cluster = self.objects.cluster();
-        self.references.has_routes() && cluster.is_on(WiderDefault::TraefikChart) && !cluster.has_traefik
+        self.references.has_routes() && !self.objects.cluster().has_traefik
     }
 
     /// The objects, without their managed fields. They are complete only right after [`Source::changed`] has returned.
@@ -252,13 +250,10 @@ impl Source {
             let is_wanted = self.substitutes.is_some() && self.definitions.contains(&monitors::definition(resource));
             self.want(Subject::Monitors(resource), is_wanted && self.stands_for_traefik());
         }
-        let is_dormant = !self.objects.cluster().is_on(WiderDefault::TraefikKinds);
         for kind in Kind::ROUTING {
             let is_wanted = match kind {
                 Kind::Ingress | Kind::IngressClass => true,
-                // Dormant objects must not count against the feed's limits. Without any route, the setting is unknown.
-                _ if kind.is_traefik_route() => !is_dormant || !self.references.has_routes(),
-                _ if is_dormant && kind.is_traefik() && kind.current() != Kind::Middleware => false,
+                _ if kind.is_traefik_route() => true,
                 Kind::ServersTransportTcp => self.objects.names(Kind::IngressRouteTcp).next().is_some(),
                 // Routes that have lost their Gateway still need their status.
                 _ if kind.names().0 == GATEWAY_GROUP => self.definitions.contains(&definition(kind)),

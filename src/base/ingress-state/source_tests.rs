@@ -61,10 +61,8 @@ fn held(source: &Source, kind: Kind) -> Vec<&str> {
 #[tokio::test(start_paused = true)]
 async fn the_last_valid_values_of_the_chart_outlast_a_restart() {
     let start = async |uid: &str, values: &str, secret: Option<&Value>| {
-        let annotations = json!({"defaults.coracle.io/traefik-chart": "true"});
         let metadata = json!({"namespace": "kube-system", "name": "traefik", "uid": uid});
         let collections = json!({
-            "namespaces": [{"metadata": {"name": "kube-system", "annotations": annotations}}],
             "helmchartconfigs": [{"metadata": metadata, "spec": {"valuesContent": values}}],
             "secrets": Vec::from_iter(secret),
         });
@@ -131,13 +129,21 @@ async fn gateways_that_cannot_be_listed_are_overdue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn traefiks_kinds_are_held_and_awaited_only_where_they_are_on() {
-    for is_on in [false, true] {
-        let (mut all, annotations) = (shop("coracle"), json!({"defaults.coracle.io/traefik-kinds": is_on.to_string()}));
-        all["namespaces"] = json!([{"metadata": {"name": "kube-system", "annotations": annotations}}]);
-        all["ingressroutes"] = json!([named("route")]);
-        let mut source = Source::new(api(all, "tlsoptions").0);
-        let waits = tokio::time::timeout(std::time::Duration::from_secs(100), source.changed()).await.is_err();
-        assert_eq!((waits, held(&source, Kind::IngressRoute).len()), (is_on, usize::from(is_on)));
+async fn traefiks_kinds_are_held_and_awaited() {
+    let mut all = shop("coracle");
+    all["ingressroutes"] = json!([named("route")]);
+    let mut source = Source::new(api(all, "tlsoptions").0);
+    assert!(tokio::time::timeout(std::time::Duration::from_secs(100), source.changed()).await.is_err());
+    assert_eq!(held(&source, Kind::IngressRoute), ["route"]);
+}
+
+#[test]
+fn a_proxy_of_the_previous_release_receives_every_switch_as_it_is_in_effect() {
+    use coracle_apimachinery::defaults::{MIGRATED, RETIRED, WiderDefault};
+    for (annotations, expected) in [(json!({RETIRED[1]: "false"}), "false"), (json!({MIGRATED: "true"}), "true")] {
+        let system = json!({"metadata": {"annotations": annotations}});
+        let settings = crate::settings_of(system, Value::Null, Vec::new(), false).unwrap();
+        assert_eq!(settings["spec"]["defaults"][WiderDefault::UnverifiedBackends.annotation()], expected);
+        assert!(RETIRED.iter().all(|key| settings["spec"]["defaults"][key] == "true"), "{settings}");
     }
 }

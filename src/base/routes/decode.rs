@@ -25,8 +25,6 @@ pub(crate) struct Reader<'a> {
     pub error: Option<String>,
     /// The fields that no struct has.
     pub unknown: Vec<(&'a str, &'a Value)>,
-    /// Selects further keys that count as unknown.
-    pub withholds: Option<fn(&str) -> bool>,
 }
 
 impl<'a> Reader<'a> {
@@ -52,7 +50,7 @@ impl<'a> Reader<'a> {
     ) -> Option<()> {
         budget::checkpoint();
         for (key, value) in object.as_object()? {
-            if self.withholds.is_some_and(|withholds| withholds(key)) || !visit(self, key, value) {
+            if !visit(self, key, value) {
                 self.unknown.push((key.as_str(), value));
             }
         }

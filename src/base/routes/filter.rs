@@ -203,13 +203,11 @@ pub enum PathChange {
     StripRegex(Pattern),
     Prepend(String),
     /// If `pattern` matches, `replacement` becomes the whole path, or replaces only the matches; `$1` is a group.
-    /// The first redirects if it is a URL.
+    /// The first redirects if it is a URL, and decodes `%2F` in groups, as nginx does. The second reads the escaped path, as Traefik does.
     Regex {
         pattern: Pattern,
         replacement: String,
         whole: bool,
-        /// Whether the first decodes `%2F` in groups, as nginx does, and the second reads the escaped path, as Traefik does.
-        is_exact: bool,
     },
 }
 
@@ -263,8 +261,6 @@ pub struct ExternalAuth {
 /// The optional parts of [`ExternalAuth`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AuthOptions {
-    /// Whether the server gets what its controller sends. Otherwise it gets the client's target in the headers of both controllers.
-    pub is_exact: bool,
     /// Clients that are admitted without the server.
     pub exempt: Box<[IpNet]>,
     /// Headers for the server, with nginx's variables. An empty one is removed.

@@ -162,12 +162,12 @@ pub(crate) struct Owners {
 }
 
 impl Owners {
-    /// Reads which namespaces may use all names. With Traefik's kinds, `kube-system` may: routes for all hosts are kept there.
+    /// Reads which namespaces may use all names. `kube-system` always may: routes for all hosts are kept there.
     /// Returns whether [`Input::Tenancy`] has changed.
     pub(crate) fn read_trusted(&mut self, objects: &Objects) -> bool {
         let system = objects.get(Kind::Namespace, &Name::new("", SYSTEM_NAMESPACE));
         let mut trusted = system.map(shared_with).unwrap_or_default();
-        trusted.extend(crate::traefik_kinds::are_enabled(objects).then(|| SYSTEM_NAMESPACE.to_owned()));
+        trusted.push(SYSTEM_NAMESPACE.to_owned());
         let is_changed = *self.trusted != *trusted;
         if is_changed {
             self.trusted = trusted.into();

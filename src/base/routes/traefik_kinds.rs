@@ -1,6 +1,5 @@
 //! Finds objects of Traefik's kinds in both of its API groups, and decides whether they are ours.
 
-use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::json::text;
 use coracle_apimachinery::ordering::Order;
 use serde_json::Value;
@@ -12,24 +11,17 @@ use crate::table::{Name, Origin};
 
 const PROVIDER: &str = "@kubernetescrd";
 
-/// Whether the cluster serves more of these kinds than Middlewares.
-pub(crate) fn are_enabled(objects: &Objects) -> bool {
-    objects.cluster().is_on(WiderDefault::TraefikKinds)
-}
-
 /// Whether objects without a class are ours. Only what tenants cannot create counts as a sign of a Traefik.
 pub(crate) fn are_ours(objects: &Objects) -> bool {
     let runs = |kind, key| objects.all(kind).any(|(_, class)| text(&class["spec"], key).starts_with("traefik.io/"));
-    are_enabled(objects)
-        && !objects.cluster().has_traefik
+    !objects.cluster().has_traefik
         && !runs(Kind::IngressClass, "controller")
         && !runs(Kind::GatewayClass, "controllerName")
 }
 
 /// The object of the current group, or else that of the legacy one.
 pub(crate) fn get<'a>(objects: &'a Objects, kind: Kind, name: &Name) -> Option<(&'a Name, &'a Value)> {
-    let found = objects.get_with_name(kind, name).or_else(|| objects.get_with_name(kind.legacy()?, name));
-    found.filter(|_| are_enabled(objects))
+    objects.get_with_name(kind, name).or_else(|| objects.get_with_name(kind.legacy()?, name))
 }
 
 /// Resolves `NAME` in `namespace`, or `NAMESPACE-NAME@kubernetescrd`. The caller checks whether it may use an object of another
@@ -41,9 +33,6 @@ pub(crate) fn find<'a>(
     reference: &str,
 ) -> Result<(&'a Name, &'a Value), Message> {
     let what = format!("{} {reference:.100}", kind.names().1);
-    if !are_enabled(objects) {
-        return Err(format!("{what} has no effect until: {}", WiderDefault::TraefikKinds.remedy()).into());
-    }
     let Some(id) = reference.strip_suffix(PROVIDER) else {
         if reference.contains('@') {
             return Err(format!("{what} names another provider than {PROVIDER}; define it as an object").into());

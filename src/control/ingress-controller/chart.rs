@@ -2,7 +2,7 @@
 
 use coracle_apimachinery::client::resource::SECRETS;
 use coracle_apimachinery::client::{ApiResult, Client, PatchKind};
-use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
+use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::json::text;
 use coracle_routes::Objects;
 use coracle_routes::cluster;
@@ -40,10 +40,6 @@ pub(crate) fn notices(objects: &Objects, balancer: Balancer, refusal: &str) -> V
             notices.push(Notice { origin, severity, reason, message, remedy, cause: None });
         }
     };
-    if object["isDormant"] == true {
-        let remedy = Remedy::command("once all nodes are upgraded", WiderDefault::TraefikChart.remedy());
-        add("NotEnabled", "it has no effect", "the cluster was created by an earlier release", Some(remedy));
-    }
     let effect = match object["spec"]["isBroken"] == true {
         true => "routes respond with 503",
         false => "the previous values apply",

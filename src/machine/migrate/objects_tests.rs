@@ -118,7 +118,7 @@ async fn the_cluster_its_nodes_charts_and_volumes_are_marked() {
     assert!(codes.contains(&"helm-refused") && !valid.contains(&"helm-refused"));
     for (subject, key, value) in [
         ("Namespace kube-system", migration::FROM, cluster.source.version()),
-        ("Namespace kube-system", "defaults.coracle.io/traefik-kinds", "true"),
+        ("Namespace kube-system", "defaults.coracle.io/kubelet-port", "true"),
         ("Namespace kube-system", "defaults.coracle.io/failover", "false"),
         ("Namespace kube-system", "coracle.io/share-hosts-with", "blog,default"),
         ("Node one", migration::PENDING, "true"),

@@ -15,7 +15,6 @@
 //! | [`evidence`] | what nodes and servers have observed, for those rules |
 //! | `rounds` | one diagnosis for all callers that wait |
 //! | `charts` | HelmCharts |
-//! | `defaults` | defaults that an upgraded cluster lacks |
 //! | `traefik` | Traefik's routes |
 //! | [`failover`] | what would stop if a machine died |
 //! | `fences` | pods that are not behind the fence they request |
@@ -29,7 +28,6 @@ pub mod certificates;
 mod charts;
 pub mod checks;
 pub mod clocks;
-mod defaults;
 pub mod disk;
 pub mod evidence;
 pub mod failover;

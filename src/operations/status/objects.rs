@@ -123,7 +123,6 @@ fn read(objects: &Objects, own_node: Option<&str>) -> Result<(Snapshot, Report),
 fn of_coracle(objects: &Objects, own_node: Option<&str>, fences: Fences) -> Result<Report, ObjectError> {
     let mut gaps = Gaps::default();
     let mut findings = crate::traefik::problems(objects, &mut gaps)?;
-    findings.extend(crate::defaults::problems(objects)?);
     findings.extend(fences.problems(objects)?);
     if let Some(name) = own_node
         && objects.row("", "nodes", "", name)?.is_none()

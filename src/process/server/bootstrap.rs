@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use coracle_apimachinery::client::{Client, PatchKind};
-use coracle_apimachinery::defaults::{self, WiderDefault};
+use coracle_apimachinery::defaults;
 use coracle_common::overlay::OverlayBackend;
 use coracle_controllers::local_path;
 use coracle_strategy::built_in::{self, Component};
@@ -23,8 +23,8 @@ pub async fn namespaces(client: &Client) -> anyhow::Result<()> {
     let objects = NAMESPACES.map(|name| {
         let mut object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
         if name == defaults::NAMESPACE {
-            for default in WiderDefault::ALL {
-                object["metadata"]["annotations"][default.annotation()] = "true".into();
+            for key in defaults::of_new_cluster() {
+                object["metadata"]["annotations"][key] = "true".into();
             }
         }
         object
@@ -43,11 +43,22 @@ pub async fn ensure(client: &Client, settings: &Settings) -> anyhow::Result<()> 
     };
     let dns = async { if settings.node.dns { dns_service(client, &settings.cluster_dns).await } else { Ok(()) } };
     tokio::try_join!(priority_classes(client), api, dns)?;
+    // A webhook must not keep this server from starting. The switches read the same without the migration, and the next start repeats it.
+    if let Err(error) = migrate_switches(client).await {
+        tracing::warn!(error = format!("{error:#}"), "failed to write the missing switches");
+    }
     if settings.backend == OverlayBackend::None || !settings.node.dns {
         // The kube-proxy of a machine that still runs k3s must not skip the Service.
         let system = get(client, "/api/v1/namespaces/kube-system").await?.unwrap_or_default();
         let is_migrating = system["metadata"]["annotations"][coracle_apimachinery::migration::FROM].is_string();
         label_dns_service(client, settings.node.dns && !(is_migrating && settings.node.service_proxy)).await?;
+    }
+    Ok(())
+}
+
+async fn migrate_switches(client: &Client) -> anyhow::Result<()> {
+    if let Some(patch) = get(client, defaults::NAMESPACE_PATH).await?.as_ref().and_then(defaults::migration) {
+        client.patch::<_, serde::de::IgnoredAny>(defaults::NAMESPACE_PATH, PatchKind::Merge, &patch).await?;
     }
     Ok(())
 }

@@ -16,7 +16,6 @@ use coracle_auth::certificates::CertificateRequest;
 use coracle_auth::jwt::pem;
 use coracle_auth::pki::{LiveKeys, sign};
 use coracle_http::server::respond;
-use coracle_network::scrapers::Consent;
 use coracle_node::metrics::certificate::PATH;
 use futures::FutureExt;
 use http::{Request, Response, StatusCode};
@@ -65,7 +64,7 @@ fn check_node(admin: &Admin, node: &str, ip: IpAddr) -> Result<(), Status> {
             admin.api.authorizer().objects().get("", resource, "", name).map_err(Status::internal)?;
         Ok(found.unwrap_or_default())
     };
-    if Consent::of(WiderDefault::KubeletPort, &get("namespaces", NAMESPACE)?) != Consent::Given {
+    if !WiderDefault::KubeletPort.is_on_in(&get("namespaces", NAMESPACE)?) {
         return Err(refusal(&format!("it needs: {}", WiderDefault::KubeletPort.remedy())));
     }
     let node = get("nodes", node)?;

@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::clock;
-use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
+use coracle_apimachinery::defaults::{NAMESPACE, RelayMode};
 use coracle_apiserver::ApiServer;
 use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_apiserver::transport::protocols::Handler;
 use coracle_common::endpoint::Endpoint;
 use coracle_common::routes;
-use coracle_network::scrapers::Consent;
 use coracle_relay::{Admission, Hub, Nodes};
 use coracle_storage::objects::{ObjectError, Objects};
 use futures::FutureExt;
@@ -60,8 +59,8 @@ pub(crate) fn handler(hub: Hub) -> Handler {
 /// Reads this server's copy of the store, so the relay needs no leader.
 fn admission(objects: &Objects, node: &str) -> Result<Admission, ObjectError> {
     let Some(namespace) = objects.get::<Value>("", "namespaces", "", NAMESPACE)? else { return Ok(Admission::Unknown) };
-    // While the switch is missing, nodes relay only for the pairs that need encryption.
-    if Consent::of(WiderDefault::Relay, &namespace) == Consent::Refused {
+    // The nodes decide which pairs need the relay for their encryption.
+    if RelayMode::of(&namespace) == RelayMode::Off {
         return Ok(Admission::Disabled);
     }
     Ok(if objects.row("", "nodes", "", node)?.is_some() { Admission::Granted } else { Admission::NoNode })

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use coracle_apimachinery::address::parse_ip;
-use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::json::items;
 use coracle_common::ingress::{NAMESPACE, SERVICE};
 use coracle_routes::cluster::{EntryPoint, NAME, PRIVATE_PORTS_START, services};
@@ -37,9 +36,6 @@ pub(super) fn after(objects: &Objects, changed: &BTreeSet<Origin>) -> Option<BTr
 
 /// The ports behind the own addresses of Gateways and entry points, which the shared addresses must not lead to.
 pub(super) fn private_ports(objects: &Objects) -> Vec<u16> {
-    if !objects.cluster().is_on(WiderDefault::SeparateEntrances) {
-        return Vec::new();
-    }
     let entries = objects.cluster().all_entry_points.iter().filter(|entry| entry.port != entry.public);
     let mut ports: Vec<u16> = entries.map(|entry| entry.port).filter(|port| *port >= PRIVATE_PORTS_START).collect();
     for service in services::leading(objects) {

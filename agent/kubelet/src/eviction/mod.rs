@@ -27,7 +27,6 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_common::findings::Code;
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
 use coracle_runtime::{ContainerFilter, ContainerState, PodSandboxFilter, labels};
@@ -140,11 +139,7 @@ impl EvictionManager {
 
     /// Acts on a measurement: the node's conditions, and at most one pod, whose uid is the answer.
     async fn relieve(&self, observations: &Observations, conditions: &mut Conditions) -> Option<String> {
-        let config = &self.context.config;
-        let consent = config.metrics_ports.scrapers.get().map(|all| all.borrow().soft_eviction);
-        let (thresholds, finding) = policy::in_effect(&self.thresholds, consent.unwrap_or_default());
-        config.findings.set(Code::SoftEviction, finding);
-        conditions.history.observe(&thresholds, observations, Instant::now());
+        conditions.history.observe(&self.thresholds, observations, Instant::now());
         let shortages: Vec<_> = conditions.history.0.iter().map(|met| met.shortage).collect();
         let pressure = conditions.observe(&shortages, Instant::now(), self.context.config.pressure_transition);
         self.context.pressure.send_if_modified(|known| std::mem::replace(known, pressure) != pressure);

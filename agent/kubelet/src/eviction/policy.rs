@@ -3,10 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_apimachinery::defaults::WiderDefault;
-use coracle_common::findings::Finding;
 use coracle_host::threshold::Threshold;
-use coracle_network::scrapers::Consent;
 use tokio::time::Instant;
 
 use super::GRACE;
@@ -21,16 +18,6 @@ pub struct Policy {
     pub minimum_reclaim: BTreeMap<Signal, Threshold>,
     /// The most seconds that a pod gets after a soft threshold; negative for no limit.
     pub max_pod_grace: i64,
-}
-
-/// Earlier releases accepted these settings without effect, and an upgrade must not begin to evict pods.
-pub(super) fn in_effect(configured: &Thresholds, consent: Consent) -> (Thresholds, Option<Finding>) {
-    if consent == Consent::Given || configured.1 == Policy::default() {
-        return (configured.clone(), None);
-    }
-    let what = "eviction-soft and eviction-minimum-reclaim have no effect in a cluster that was created without them";
-    let finding = (consent == Consent::Missing).then(|| Finding::new(what, WiderDefault::SoftEviction.choice()));
-    (configured.clone().with_policy(Policy::default()), finding)
 }
 
 /// A threshold that is met.
@@ -87,12 +74,6 @@ mod tests {
             minimum_reclaim: [(Signal::Memory, Threshold::Amount(20))].into(),
             max_pod_grace: 30,
         });
-        for (consent, expected) in
-            [(Consent::Given, (1, false)), (Consent::Missing, (0, true)), (Consent::Refused, (0, false))]
-        {
-            let (effective, finding) = in_effect(&thresholds, consent);
-            assert_eq!((effective.1.soft.len(), finding.is_some()), expected);
-        }
         let (mut history, start) = (History::default(), Instant::now());
         let (waits, evicts) = (Some((false, 30)), Some((true, 30)));
         for (seconds, available, expected) in [

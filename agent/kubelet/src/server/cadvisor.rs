@@ -45,24 +45,18 @@ spec_cpu_period cpu.cfs_period_us -";
 pub async fn metrics(context: &Context, statuses: &PodStatuses) -> Result<Response<Body>, Refusal> {
     let device = context.config.data_dir.metadata().map_or(0, |data| data.dev());
     let disk = device_name(&format!("{}:{}", major(device), minor(device)));
-    let is_former = context.config.metrics_ports.scrapers.get().is_some_and(|all| all.borrow().has_former_series);
-    Sample::take(context, statuses)
-        .await?
-        .respond(MEDIA_TYPE, Box::new(move |sample| render(sample, &disk, is_former)))
-        .await
+    Sample::take(context, statuses).await?.respond(MEDIA_TYPE, Box::new(move |sample| render(sample, &disk))).await
 }
 
-/// `is_former`: the series of earlier releases keep their labels and meanings, and no cgroup above the pods adds to their sums.
-fn render(sample: &Sample, disk: &str, is_former: bool) -> String {
+fn render(sample: &Sample, disk: &str) -> String {
     let mut families = Families::default();
     let pods = sample.pods.iter().flat_map(|pod| sample.of_pod(pod));
-    for cgroup in [sample.root()].into_iter().chain(sample.groups()).filter(|_| !is_former).chain(pods) {
+    for cgroup in [sample.root()].into_iter().chain(sample.groups()).chain(pods) {
         let (sandbox, namespace, pod) =
             cgroup.pod.map_or(("", "", ""), |pod| (&*pod.id, &*pod.metadata.namespace, &*pod.metadata.name));
-        let name = cgroup.container.map_or(if is_former { sandbox } else { "" }, |container| container.id.as_str());
+        let name = cgroup.container.map_or("", |container| container.id.as_str());
         // Without the instance's own cgroup, for queries such as `id=~"/kubepods.*"`.
         let id = match &cgroup.usage.path {
-            _ if is_former => name.to_owned(),
             Some(path) => format!("/{}", &path[path.find("kubepods").unwrap_or(0)..]),
             None => format!("/kubepods/{sandbox}/{name}"),
         };
@@ -76,12 +70,10 @@ fn render(sample: &Sample, disk: &str, is_former: bool) -> String {
             ("pod", pod),
         ];
         let mut series = Series { families: &mut families, prefix: "container", labels, at: cgroup.usage.at };
-        counters(&mut series, &cgroup, is_former);
+        counters(&mut series, &cgroup);
         files(&mut series, &cgroup);
         storage(&mut series, &cgroup, sample, disk);
-        if is_former {
-            series.labels.retain(|(key, _)| !matches!(*key, "name" | "container"));
-        } else if cgroup.pod.is_some() {
+        if cgroup.pod.is_some() {
             series.labels[..3].copy_from_slice(&[("id", &*sandbox_id), ("image", SANDBOX_IMAGE), ("name", sandbox)]);
         }
         network(&mut series, &cgroup);
@@ -91,7 +83,7 @@ fn render(sample: &Sample, disk: &str, is_former: bool) -> String {
     text.finish()
 }
 
-fn counters(series: &mut Series<'_>, cgroup: &Cgroup<'_>, is_former: bool) {
+fn counters(series: &mut Series<'_>, cgroup: &Cgroup<'_>) {
     let usage = &cgroup.usage;
     series.add("cpu_usage_seconds_total", &[("cpu", "total")], Some(usage.cpu.as_secs_f64()));
     series.add("last_seen", &[], Some(seconds(usage.at).floor()));
@@ -103,12 +95,9 @@ fn counters(series: &mut Series<'_>, cgroup: &Cgroup<'_>, is_former: bool) {
         ("memory_swap", usage.memory_swap_bytes),
         ("spec_memory_limit_bytes", usage.memory_limit_bytes.unwrap_or(0)),
         ("threads", usage.process_count),
-        ("processes", if is_former { usage.process_count } else { cgroup.read("cgroup.procs").lines().count() as u64 }),
+        ("processes", cgroup.read("cgroup.procs").lines().count() as u64),
     ];
     series.add_all(&[], &values);
-    if is_former {
-        return series.add_all(&[], &[("memory_failures_total", usage.major_page_faults)]);
-    }
     for scope in ["container", "hierarchy"] {
         for (kind, count) in [("pgfault", usage.page_faults), ("pgmajfault", usage.major_page_faults)] {
             series.add_all(&[("failure_type", kind), ("scope", scope)], &[("memory_failures_total", count)]);
@@ -224,7 +213,7 @@ mod tests {
             }
             let mounts = ["cpu", "cpuacct", "memory"].map(|name| (name.to_owned(), root.path().to_owned()));
             let cgroups = if files == v1 { Hierarchy::V1(mounts.into()) } else { Hierarchy::V2(root.path().into()) };
-            let text = render(&Sample::fake(cgroups), "disk", false);
+            let text = render(&Sample::fake(cgroups), "disk");
             for (name, expected) in [
                 ("cpu_user_seconds_total", Some("1.5")),
                 ("cpu_cfs_throttled_seconds_total", Some("2")),

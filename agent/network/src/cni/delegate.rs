@@ -8,7 +8,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use coracle_apimachinery::defaults::WiderDefault;
 use coracle_common::files;
 use coracle_common::findings::{Code, Finding};
 use serde_json::json;
@@ -16,7 +15,6 @@ use serde_json::json;
 use super::config::{self, ConfigError};
 use super::{Cni, FOLDER, failed, record};
 use crate::NetworkError;
-use crate::scrapers::Consent;
 
 /// The name of the plug-in, and the first argument with which this program acts as one.
 pub const PLUGIN: &str = "coracle-cni";
@@ -91,18 +89,12 @@ impl Cni {
 
     /// Publishes the configuration if that is due; returns [`Self::is_published`].
     pub(super) fn publish(&self) -> Result<bool, NetworkError> {
-        let (mut finding, consent) = (None, *self.consent.lock());
-        if let Some(folder) = self.extension_folder().filter(|_| consent != Consent::Refused) {
+        let mut finding = None;
+        if let Some(folder) = self.extension_folder() {
             let is_multus =
                 |path: &Path| path.file_name().is_some_and(|name| name.to_string_lossy().contains("multus"));
             let all = config::files(folder, &config::EXTENSIONS).map_err(failed)?;
             match all.iter().find(|path| !is_multus(path)) {
-                // A Multus that has been waiting would connect pods to further networks.
-                None if consent == Consent::Missing => {
-                    let what = format!("CNI plug-ins in {} are ignored", folder.display());
-                    let remedy = format!("{}, or =false to keep it so", WiderDefault::PodNetwork.remedy());
-                    finding = Some(Finding::new(what, remedy));
-                }
                 None => {
                     self.install_program()?;
                     let network = json!({"cniVersion": "1.0.0", "name": "cbr0", "plugins": [{"type": PLUGIN}]});

@@ -46,7 +46,6 @@ use tokio::sync::{Notify, OwnedMutexGuard, RwLock, watch};
 
 use crate::ipam::Attachment;
 use crate::network::on_thread;
-use crate::scrapers::Consent;
 use crate::{NetworkConfig, NetworkError, PodNetworkRequest};
 use config::Chain;
 pub use config::ConfigError;
@@ -164,8 +163,6 @@ pub(crate) struct Cni {
     folder: PathBuf,
     /// Plug-ins extend the built-in network, and never take over.
     is_delegate: bool,
-    /// To the default `pod-network`.
-    consent: Mutex<Consent>,
     /// Held while a file is published.
     publishing: Mutex<()>,
     is_ipv6_primary: bool,
@@ -212,7 +209,6 @@ impl Cni {
         }
         let cni = Self {
             is_delegate,
-            consent: Mutex::default(),
             publishing: Mutex::default(),
             options,
             folder,
@@ -236,16 +232,6 @@ impl Cni {
     /// Whether there is no pod network before plug-ins take over.
     pub(crate) fn is_awaited(&self) -> bool {
         self.folder.join(AWAITED_FILE).exists()
-    }
-
-    /// Without consent a new node gets the built-in network like the cluster's others, and a later consent leaves it there.
-    pub(crate) fn set_consent(&self, consent: Consent) {
-        *self.consent.lock() = consent;
-        if consent != Consent::Given
-            && let Err(error) = record::remove_file(self.folder.join(AWAITED_FILE))
-        {
-            tracing::warn!(error = explain(&error), "failed to end the wait for a CNI plug-in");
-        }
     }
 
     /// Lets a usable configuration take over. Returns whether one has, now or earlier.
@@ -462,13 +448,8 @@ impl Cni {
     }
 
     fn warn(&self, pod: &Attachment, reason: &'static str, error: &dyn std::error::Error) {
-        warn(&self.recorder, pod, reason, explain(error));
+        self.recorder.record(reference(pod), EventType::Warning, reason, explain(error));
     }
-}
-
-/// Records an event of a pod.
-pub(crate) fn warn(recorder: &Recorder, pod: &Attachment, reason: &'static str, message: String) {
-    recorder.record(reference(pod), EventType::Warning, reason, message);
 }
 
 /// The pod as the subject of events.

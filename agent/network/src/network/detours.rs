@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::defaults;
+use coracle_apimachinery::defaults::RelayMode;
 use coracle_tasks::Task;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -15,7 +16,6 @@ use super::{Inner, Network};
 use crate::detours::{Detours, PodRanges, Tracker};
 use crate::overlay::encryption::Policy;
 use crate::reachability::Reachability;
-use crate::scrapers::Consent;
 use crate::{diagnosis, proxy, recall};
 
 /// The watches and the task that follows the paths share it.
@@ -109,7 +109,7 @@ impl DetourPublisher {
         let namespace: serde_json::Value = coracle_apimachinery::json::from_slice(&object.json).unwrap_or_default();
         let policy = Policy::of(&namespace);
         let mut tracker = self.tracker.lock();
-        tracker.is_enabled = policy.relay == Consent::Given;
+        tracker.is_enabled = policy.relay == RelayMode::On;
         tracker.scope = policy.scope;
         drop(tracker);
         self.publish();

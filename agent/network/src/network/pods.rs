@@ -97,9 +97,7 @@ impl Network {
 
     /// The attachment of a pod: what is known of it, else fresh addresses.
     fn reserve(&self, request: &PodNetworkRequest) -> Result<Attachment, NetworkError> {
-        let is_ignored = !request.annotations.is_empty() && *self.inner.ignores_bandwidth.lock();
-        let bandwidth =
-            if is_ignored { Bandwidth::default() } else { Bandwidth::of(&request.annotations).map_err(cni::failed)? };
+        let bandwidth = Bandwidth::of(&request.annotations).map_err(cni::failed)?;
         let mut ipam = self.inner.ipam.lock();
         let ips = ipam.addresses_for(&request.uid)?;
         let attachment = Attachment {
@@ -113,10 +111,6 @@ impl Network {
             host_ports: request.host_ports.clone(),
             bandwidth,
         };
-        if is_ignored && let Some(recorder) = self.inner.recorder.get() {
-            let remedy = coracle_apimachinery::defaults::WiderDefault::PodNetwork.remedy();
-            cni::warn(recorder, &attachment, "BandwidthIgnored", format!("bandwidth annotations need `{remedy}`"));
-        }
         if ipam.get(&request.uid) != Some(&attachment) {
             ipam.insert(attachment.clone())?;
         }

@@ -76,12 +76,11 @@ impl Network {
         let attached = attached(&config, facts, &ipam);
         let (ours, pods) = (config.clone(), attached.clone());
         let informer = proxy.as_ref().map(crate::mailbox::Mailbox::informer);
-        let events = Some(recorder.clone());
+        let events = Some(recorder);
         let repair = on_thread(move || Ok(repair::start(&ours, pods, informer, events))).await?;
         let repair = repair.map_err(|source| failed("start the thread that repairs the network", source))?;
         let threads = Threads { proxy, policy, overlay: Some(overlay.clone()), repair: Some(repair), cni };
         let network = Self::assemble(config, facts, ipam, attached, threads);
-        let _ = network.inner.recorder.set(recorder);
         network.announce_all();
         network.follow(parts, overlay, &client, &relist, shutdown)?;
         if let Err(error) = diagnosis::publish(&network.inner.config, parts.service_proxy, facts.mtu) {

@@ -19,7 +19,6 @@ use crate::mailbox::Mailbox;
 use crate::migration::Redirects;
 use crate::nodes::{AddressTracker, Node};
 use crate::reachability::{Losses, PodNetwork, Reachability, Silent};
-use crate::scrapers::Consent;
 use crate::{NetworkError, dns, overlay, policy, proxy, recall};
 
 impl Network {
@@ -56,11 +55,8 @@ impl Network {
                 proxy.send(proxy::Input::Nodes(addresses));
             }
         }));
-        let (network, scrapers) = (self.clone(), self.inner.scrapers.clone());
+        let network = self.clone();
         let defaults: Follower = Box::new(move |event| network.take_defaults(&event));
-        let scraped: Follower = Box::new(move |event| {
-            scrapers.send_if_modified(|scrapers| scrapers.take_service(&event));
-        });
         let tracker = Arc::new(Mutex::new(ingress::Tracker::new(config.node_name.clone(), self.inner.ingress.clone())));
         let to_ingress = |take: fn(&mut ingress::Tracker, &Event) -> Option<Sources>| -> Option<Follower> {
             let (tracker, policy) = (tracker.clone(), self.inner.threads.policy.as_ref().map(|one| one.worker.clone()));
@@ -85,7 +81,6 @@ impl Network {
                     to_ingress(ingress::Tracker::service),
                     to_proxy(proxy::Input::Service),
                     to_dns(dns::Source::Services),
-                    Some(scraped),
                 ],
             ),
             (recall::SLICES, vec![to_proxy(proxy::Input::Slice), to_dns(dns::Source::Slices)]),
@@ -183,24 +178,13 @@ impl Network {
             return;
         }
         let namespace: serde_json::Value = coracle_apimachinery::json::from_slice(&object.json).unwrap_or_default();
-        self.inner.scrapers.send_modify(|scrapers| {
-            scrapers.consent = Consent::of(WiderDefault::KubeletPort, &namespace);
-            scrapers.soft_eviction = Consent::of(WiderDefault::SoftEviction, &namespace);
-            scrapers.has_former_series = Consent::of(WiderDefault::CadvisorSeries, &namespace) != Consent::Given;
-        });
-        if let Some(proxy) = &self.inner.threads.proxy {
-            let is_on = Consent::of(WiderDefault::ProxySource, &namespace) == Consent::Given;
-            proxy.send(proxy::Input::IngressTranslation(is_on));
-        }
+        self.inner
+            .scrapers
+            .send_modify(|scrapers| scrapers.are_allowed = WiderDefault::KubeletPort.is_on_in(&namespace));
         if let Some(overlay) = &self.inner.threads.overlay {
             overlay.send(overlay::Input::Policy(overlay::encryption::Policy::of(&namespace)));
         }
-        self.allow_fast_path(Consent::of(WiderDefault::FastPath, &namespace) == Consent::Given);
-        let consent = Consent::of(WiderDefault::PodNetwork, &namespace);
-        *self.inner.ignores_bandwidth.lock() = consent != Consent::Given;
-        if let Some(cni) = &self.inner.threads.cni {
-            cni.set_consent(consent);
-        }
+        self.allow_fast_path(WiderDefault::FastPath.is_on_in(&namespace));
     }
 
     fn take_own_node(&self, event: &Event) {

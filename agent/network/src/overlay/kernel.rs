@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 
+use coracle_apimachinery::defaults::RelayMode;
 use coracle_apimachinery::ordering::Gather;
 use ipnet::IpNet;
 
@@ -16,7 +17,6 @@ use super::super::netlink::vxlan::Vxlan;
 use super::super::netlink::{NetlinkError, Socket, wireguard};
 use super::super::sysctl;
 use super::plan::{Desired, Link, Own, PeerRoute, Underlay, WireguardLink, is_overlay_route, is_same, machines};
-use crate::scrapers::Consent;
 
 /// A packet that came through the overlay has a source that would be answered through it.
 const LINK_SETTINGS: [(u16, u32); 1] = [(RP_FILTER, 1)];
@@ -124,7 +124,7 @@ impl Kernel {
         let mut outcome = Outcome::default();
         let mut indexes = BTreeMap::new();
         let relays = desired.ways.values().any(|way| matches!(way, PeerRoute::Relay { .. }));
-        self.has_relayed = own.policy.relay != Consent::Refused && (self.has_relayed || relays);
+        self.has_relayed = own.policy.relay != RelayMode::Off && (self.has_relayed || relays);
         let has_other_paths =
             self.has_relayed || own.has_wireguard || desired.neighbours.values().any(|direct| *direct);
         let settings = if has_other_paths { LOOSE_LINK_SETTINGS } else { LINK_SETTINGS };

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use coracle_apimachinery::defaults::RelayMode;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::overlay::scope::{Scope, is_local};
 use coracle_common::overlay::{OverlayBackend, VXLAN_PORT};
@@ -17,7 +18,6 @@ use super::direct::{Neighbour, Neighbours, probe_source};
 use super::encryption::{self, Policy, Protection};
 use super::paths::targets::{Target, targets};
 use super::probe::Peer;
-use crate::scrapers::Consent;
 
 /// Network identifier of all our VXLAN links: "co". Not flannel's 1, which may run on the same machine.
 pub const VNI: u32 = 0x636f;
@@ -110,12 +110,12 @@ impl Own {
         self.may_relay(Protection::Wireguard) && node.pod_cidrs.iter().any(|range| self.relayed.contains(range))
     }
 
-    /// Whether a pair may use the relay. A missing switch is no decision, so it does not leave a pair without encryption.
+    /// Whether a pair may use the relay.
     pub fn may_relay(&self, protection: Protection) -> bool {
         match self.policy.relay {
-            Consent::Given => true,
-            Consent::Missing => self.backend == OverlayBackend::Vxlan && !protection.is_clear(),
-            Consent::Refused => false,
+            RelayMode::On => true,
+            RelayMode::EncryptionOnly => self.backend == OverlayBackend::Vxlan && !protection.is_clear(),
+            RelayMode::Off => false,
         }
     }
 
@@ -495,7 +495,7 @@ pub(super) mod tests {
             cluster_cidrs: vec![net("10.42.0.0/16")],
             segments: Vec::new(),
             direct: BTreeSet::new(),
-            policy: Policy { scope: Scope::None, relay: Consent::Refused },
+            policy: Policy { scope: Scope::None, relay: RelayMode::Off },
             relayed: BTreeSet::new(),
             in_clear: BTreeSet::new(),
             has_wireguard: false,

@@ -193,13 +193,6 @@ impl Kernel {
         changed
     }
 
-    /// Sets [`Settings::translates_ingress`] for the next rebuild; returns whether that is a change.
-    pub fn set_ingress_translation(&mut self, is_on: bool) -> bool {
-        let changed = self.families.iter().any(|settings| settings.translates_ingress != is_on);
-        self.families.iter_mut().for_each(|settings| settings.translates_ingress = is_on);
-        changed
-    }
-
     /// Sets [`Settings::redirects`] for the next rebuild; returns whether that is a change.
     pub fn set_redirects(&mut self, redirects: Option<&crate::migration::Redirects>) -> bool {
         let changed = self.families.iter().any(|settings| settings.redirects.as_ref() != redirects);

@@ -122,8 +122,6 @@ pub(crate) enum Input {
     NodeIps(Vec<IpAddr>),
     /// The node's pod ranges, and whether routes to other nodes can move between links.
     PodRanges(Vec<ipnet::IpNet>, bool),
-    /// Whether backends see the ingress proxy inside the pod range.
-    IngressTranslation(bool),
     /// CNI plug-ins have taken over the pods.
     Cni,
     /// The addresses of all nodes.
@@ -225,7 +223,6 @@ fn settings(config: &NetworkConfig) -> Vec<Settings> {
             overlay_ip: None,
             gateway: None,
             ingress_source: None,
-            translates_ingress: false,
             redirects: None,
         }
     };
@@ -444,7 +441,6 @@ impl Worker {
                 self.find_shadowed();
             }
             Input::PodRanges(ranges, can_move) => self.built &= !self.kernel.set_pod_ranges(&ranges, can_move),
-            Input::IngressTranslation(is_on) => self.built &= !self.kernel.set_ingress_translation(is_on),
             Input::Redirects(redirects) => self.built &= !self.kernel.set_redirects(redirects.as_ref()),
             Input::Cni => self.built &= !self.kernel.set_cni(),
             Input::Nodes(addresses) => self.machine.nodes = addresses,

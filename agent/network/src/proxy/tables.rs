@@ -329,8 +329,6 @@ pub struct Settings {
     pub gateway: Option<IpAddr>,
     /// What backends see as the ingress proxy. Applications that ran behind a pod trust only the pod range.
     pub ingress_source: Option<IpAddr>,
-    /// Whether it applies. The backends of an older cluster may trust only the node's address.
-    pub translates_ingress: bool,
     /// While some machines still run k3s.
     pub redirects: Option<crate::migration::Redirects>,
 }
@@ -578,12 +576,7 @@ impl Settings {
         let external = vec![Expr::OriginalDestination(0), Expr::InSet(0, Map::ExternalAddresses.name().into())];
         rules.push([to_self(), from_ingress(), external, vec![Expr::OriginalDestination(0), Expr::Snat(0)]].concat());
         // The route to a pod would give the ingress proxy the gateway's address.
-        if !self.translates_ingress && self.node_ip.is_some_and(|ip| !ip.is_loopback()) {
-            rules.push([to_pod(true), from_ingress(), stand_in()].concat());
-        }
-        if let Some((pods, source)) =
-            self.cluster_cidr.zip(self.ingress_source).filter(|_| self.translates_ingress && !self.has_cni)
-        {
+        if let Some((pods, source)) = self.cluster_cidr.zip(self.ingress_source).filter(|_| !self.has_cni) {
             rules.push(translate_ingress(pods, source));
             // For `hostNetwork` pods. Their responses are routed before they are translated, so the address must be the node's.
             if let Some((node, overlay)) = self.node_ip.zip(self.overlay_ip) {

@@ -432,7 +432,7 @@ fn the_gateway_goes_with_the_last_pod_of_a_former_range() {
 }
 
 #[test]
-fn the_ingress_proxy_keeps_its_address_with_and_without_translation() {
+fn the_ingress_proxy_has_an_address_in_the_pod_range() {
     if !is_root() {
         return;
     }
@@ -440,10 +440,7 @@ fn the_ingress_proxy_keeps_its_address_with_and_without_translation() {
     let (pod, ip) = world.pod("web", Vec::new());
     pod.command("ip neighbour flush nud all");
     let user = coracle_common::ingress::USER_ID;
-    for (is_translated, source) in [(false, NODE), (true, "10.42.0.0")] {
-        world.proxy.send(Input::IngressTranslation(is_translated));
-        world.settle();
-        let seen = world.node.command(&format!("setpriv --reuid={user} busybox nc -w 60 {ip} 8080"));
-        assert_eq!(seen, format!("web {source}"));
-    }
+    world.settle();
+    let seen = world.node.command(&format!("setpriv --reuid={user} busybox nc -w 60 {ip} 8080"));
+    assert_eq!(seen, "web 10.42.0.0");
 }

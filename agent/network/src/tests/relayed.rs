@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use coracle_apimachinery::defaults::RelayMode;
 use coracle_common::overlay::paths::{Obstacle, Path, PeerPath};
 use coracle_common::overlay::scope::Scope;
 use coracle_relay::transport::{Channel, Relay, Route, Transport};
@@ -18,7 +19,6 @@ use super::*;
 use crate::overlay::encryption::Policy;
 use crate::overlay::paths::Selector;
 use crate::reachability::{PodNetwork, Reachability};
-use crate::scrapers::Consent;
 
 const NAMES: [&str; 2] = ["n1", "n2"];
 const TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
@@ -58,7 +58,7 @@ struct Pair {
 
 /// The addresses of the test machines count as public.
 pub fn without_encryption(may_relay: bool) -> overlay::Input {
-    let relay = if may_relay { Consent::Given } else { Consent::Refused };
+    let relay = if may_relay { RelayMode::On } else { RelayMode::Off };
     overlay::Input::Policy(Policy { scope: Scope::None, relay })
 }
 
@@ -210,7 +210,7 @@ fn a_pair_that_needs_encryption_stays_on_a_dead_relay_although_vxlan_would_work(
         return;
     }
     let pair = Pair::new("0000e2d", Families::Both);
-    let policy = Policy { scope: Scope::Public, relay: Consent::Given };
+    let policy = Policy { scope: Scope::Public, relay: RelayMode::On };
     pair.cluster.hosts.iter().for_each(|host| host.overlay.send(overlay::Input::Policy(policy)));
     pair.await_routes("cor-");
     pair.assert_connected();
@@ -231,7 +231,7 @@ fn a_private_node_outside_the_own_subnets_gets_pod_traffic_once_its_kernel_has_r
     // The machines share an IPv6 link. Without direct routing, a node knows none of its subnets.
     let cluster = Cluster::new("0000e2e", OverlayBackend::Vxlan, Families::V6, 2);
     let near = &cluster.hosts[0];
-    near.overlay.send(overlay::Input::Policy(Policy { scope: Scope::Public, relay: Consent::Refused }));
+    near.overlay.send(overlay::Input::Policy(Policy { scope: Scope::Public, relay: RelayMode::Off }));
     cluster.tell_all();
     let pods = cluster.pods();
     let far_pod = at(pods[1].1[0], 8080);

@@ -35,11 +35,7 @@ pub(super) async fn check(
     effects: &mut Effects<'_>,
     record: &mut Record,
 ) -> Option<Response> {
-    if !auth.options.is_exact {
-        for name in &auth.response_headers {
-            headers::remove_with_aliases(&mut exchange.outgoing.headers, name);
-        }
-    } else if auth.refusal == Refusal::Forward {
+    if auth.refusal == Refusal::Forward {
         exchange.outgoing.target = super::dialect::sanitized(&exchange.outgoing.target);
     }
     let Some(payload) = payload(&auth.options, exchange, record).await else {
@@ -67,7 +63,7 @@ pub(super) async fn check(
     let refusal = match &auth.refusal {
         Refusal::Forward if verdict.status().is_success() => None,
         Refusal::Forward => return Some(forwarded_refusal(auth, verdict)),
-        Refusal::Status { sign_in } => refusal_by_status(&verdict, sign_in.as_deref(), auth.options.is_exact, exchange),
+        Refusal::Status { sign_in } => refusal_by_status(&verdict, sign_in.as_deref(), exchange),
     };
     // The server may have started or refreshed a session.
     let cookies = verdict.headers().get_all(SET_COOKIE).iter().filter(|cookie| {
@@ -147,7 +143,7 @@ fn request(auth: &ExternalAuth, exchange: &Exchange, payload: Payload, is_truste
     }
     headers.insert(HOST, auth.host.clone());
     // Servers read either convention, so the client may supply neither.
-    let has_original = auth.refusal != Refusal::Forward || !auth.options.is_exact;
+    let has_original = auth.refusal != Refusal::Forward;
     let target = if has_original { &exchange.target } else { &original.target };
     let (url, method, target) = (exchange.url(target), original.method.as_str(), target.as_str());
     let mut set = |name: HeaderName, value: &str| {
@@ -168,10 +164,6 @@ fn request(auth: &ExternalAuth, exchange: &Exchange, payload: Payload, is_truste
     for (name, value) in [("x-original-method", method), ("x-original-uri", target), ("x-original-url", url.as_str())] {
         set(HeaderName::from_static(name), if has_original { value } else { "" })?;
     }
-    if !auth.options.is_exact {
-        let back = if auth.refusal == Refusal::Forward { url.as_str() } else { target };
-        set(HeaderName::from_static("x-auth-request-redirect"), back)?;
-    }
     for (name, template) in &auth.options.set {
         set(name.clone(), &expand(template, exchange))?;
     }
@@ -189,15 +181,10 @@ fn request(auth: &ExternalAuth, exchange: &Exchange, payload: Payload, is_truste
     })
 }
 
-fn refusal_by_status(
-    verdict: &Response,
-    sign_in: Option<&str>,
-    is_exact: bool,
-    exchange: &Exchange,
-) -> Option<Response> {
+fn refusal_by_status(verdict: &Response, sign_in: Option<&str>, exchange: &Exchange) -> Option<Response> {
     Some(match (verdict.status(), sign_in) {
         (status, _) if status.is_success() => return None,
-        (StatusCode::UNAUTHORIZED, Some(path)) if is_exact && path.starts_with('/') && !path.starts_with("//") => {
+        (StatusCode::UNAUTHORIZED, Some(path)) if path.starts_with('/') && !path.starts_with("//") => {
             response::redirect(StatusCode::FOUND, &expand(&format!("$scheme://$http_host{path}"), exchange))
         }
         (StatusCode::UNAUTHORIZED, Some(url)) => response::redirect(StatusCode::FOUND, &expand(url, exchange)),

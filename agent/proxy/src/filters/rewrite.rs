@@ -28,9 +28,7 @@ pub(super) async fn apply(
             exchange.url(&super::dialect::sanitized(&exchange.outgoing.target))
         }
         Filter::RedirectRegex { .. } => exchange.url(&exchange.outgoing.target),
-        Filter::RewritePath(PathChange::Regex { whole: false, is_exact: true, .. }) => {
-            path::canonical(exchange.outgoing.target.path())
-        }
+        Filter::RewritePath(PathChange::Regex { whole: false, .. }) => path::canonical(exchange.outgoing.target.path()),
         _ if expression(filter).is_some() => path::decode(exchange.outgoing.target.path()).into_owned(),
         _ => String::new(),
     };
@@ -62,7 +60,7 @@ fn rewrite(change: &PathChange, replaced: Option<String>, exchange: &mut Exchang
             let location = with_query(replaced.as_deref()?, &request.target);
             return Some(response::redirect(StatusCode::FOUND, &location));
         }
-        PathChange::Regex { whole, is_exact, .. } => *is_exact && !whole && replaced.is_some(),
+        PathChange::Regex { whole, .. } => !whole && replaced.is_some(),
         other => matches!(other, PathChange::Full(_)) && request.dialect == Some(Dialect::Traefik),
     };
     if is_replaced && let Ok(path) = HeaderValue::from_bytes(request.target.path().as_bytes()) {
@@ -166,7 +164,7 @@ fn replace(filter: &Filter, text: &str, steps: &mut Steps) -> Result<Option<Stri
         Some((Pattern(regex), "", true)) => Ok(regex.captures(text, steps)?.map(|groups| groups.get(0).to_owned())),
         Some((Pattern(regex), replacement, true)) => {
             let Some(groups) = regex.captures(text, steps)? else { return Ok(None) };
-            if matches!(filter, Filter::RewritePath(PathChange::Regex { is_exact: true, .. })) {
+            if matches!(filter, Filter::RewritePath(PathChange::Regex { .. })) {
                 return expand_decoded(&groups, replacement, steps).map(Some);
             }
             groups.expand(replacement, steps).map(Some)
@@ -222,7 +220,6 @@ mod tests {
             pattern: Pattern(coracle_apimachinery::regexp::compile(pattern).unwrap()),
             replacement: replacement.into(),
             whole,
-            is_exact: true,
         }
     }
 

@@ -38,12 +38,8 @@ async fn a_request_that_is_too_expensive_to_match_reaches_no_other_rule() {
 
 #[tokio::test]
 async fn the_rewrites_of_a_request_share_its_steps() {
-    let rewrite = Filter::RewritePath(PathChange::Regex {
-        pattern: expensive(),
-        replacement: "${0}y".into(),
-        whole: true,
-        is_exact: true,
-    });
+    let rewrite =
+        Filter::RewritePath(PathChange::Regex { pattern: expensive(), replacement: "${0}y".into(), whole: true });
     let stage = Stage::new(route(vec![rewrite.clone()])).await;
     check(&stage.get(&zeros(1001)).await, 200, &["0xy "]);
     stage.rules(vec![rule("", route(vec![rewrite; 6]))]);

@@ -5,7 +5,7 @@ use super::{Bound, params, result};
 use crate::expressions::{Context, Facts};
 use crate::interfaces::Form;
 use crate::webhooks::mutating::Rounds;
-use crate::{Request, Warnings, World, metrics};
+use crate::{Request, World, metrics};
 use coracle_apimachinery::status::Status;
 use coracle_cel::Program;
 use coracle_schema::patch::{JsonPatchError, run_operations};
@@ -46,7 +46,6 @@ struct Round<'a> {
     /// Policies and bindings that cannot be used, in the order of the response's causes; then the failures of expressions.
     misconfigured: Vec<String>,
     failed: Vec<String>,
-    warnings: Warnings,
     /// Whether a mutation has succeeded, even without a change.
     has_applied: bool,
     has_changed: bool,
@@ -61,9 +60,9 @@ pub async fn mutate(
     world: &World,
     request: &mut Request<'_>,
     rounds: &mut Rounds,
-) -> Result<Warnings, Status> {
+) -> Result<(), Status> {
     if bound.is_empty() || request.object.is_null() || (rounds.is_again && rounds.policies.is_empty()) {
-        return Ok(Warnings::new());
+        return Ok(());
     }
     let forms = request.interfaces.forms(request.subresource);
     let mut round = Round::new(world, &forms[0]);
@@ -102,8 +101,8 @@ impl Match<'_> {
 
 impl<'a> Round<'a> {
     fn new(world: &'a World, own: &'a Form) -> Round<'a> {
-        let (misconfigured, failed, warnings) = Default::default();
-        Round { world, own, misconfigured, failed, warnings, has_applied: false, has_changed: false }
+        let (misconfigured, failed) = Default::default();
+        Round { world, own, misconfigured, failed, has_applied: false, has_changed: false }
     }
 
     /// Selectors see the object as the round finds it, so a label that one policy adds does not bring in another.
@@ -185,7 +184,7 @@ impl<'a> Round<'a> {
         let evaluate = |facts: &Facts<'_>| result::evaluate(patch, source, program, facts);
         let made = context.run(&found.policy.compiled().variables, param, evaluate).await.map_err(Fault::Invalid)?;
         if let Some(why) = made.mismatch {
-            self.tolerate(found, request, why).map_err(Fault::Invalid)?;
+            return Err(Fault::Invalid(why));
         }
         let object = &context.objects.new;
         let patched = match patch {
@@ -205,7 +204,7 @@ impl<'a> Round<'a> {
             let unknown = interfaces.unknown_fields(&patched, form).map_err(Status::internal)?;
             if !unknown.is_empty() {
                 let why = format!("strict decoding error: {}", unknown.join(", "));
-                self.tolerate(found, request, why).map_err(Status::internal)?;
+                return Err(Status::internal(why).into());
             }
         }
         let read = interfaces.read(patched, form, request.object).await?;
@@ -214,22 +213,10 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    /// Turns a fault that earlier releases ignored into a warning, unless the cluster validates strictly.
-    fn tolerate(&mut self, found: Match<'_>, request: &Request<'_>, why: String) -> Result<(), String> {
-        if request.interfaces.is_strict() {
-            return Err(why);
-        }
-        let warning = format!("MutatingAdmissionPolicy '{}': {why}", found.policy.name);
-        if self.warnings.last() != Some(&warning) {
-            self.warnings.push(warning);
-        }
-        Ok(())
-    }
-
-    fn finish(self, request: &Request<'_>) -> Result<Warnings, Status> {
+    fn finish(self, request: &Request<'_>) -> Result<(), Status> {
         let reason = if self.misconfigured.is_empty() { "Invalid" } else { "Forbidden" };
         let refusals = [self.misconfigured, self.failed].concat();
-        let Some(first) = refusals.first() else { return Ok(self.warnings) };
+        let Some(first) = refusals.first() else { return Ok(()) };
         let causes = refusals.iter().map(|refusal| json!({ "message": refusal })).collect();
         let status = Status::forbidden_message(request.group, request.resource, request.display_name(), first.clone());
         Err(status.with_reason(StatusCode::FORBIDDEN, reason).with_causes(causes))

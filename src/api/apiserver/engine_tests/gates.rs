@@ -83,10 +83,10 @@ async fn the_status_of_a_service_cidr_is_written_only_through_its_subresource() 
 }
 
 #[tokio::test]
-async fn an_ambiguous_range_is_refused_only_in_a_new_cluster() {
-    for (is_new, expected) in [(true, 422), (false, 201)] {
-        let h = Harness::with_strict_validation(is_new).await;
-        let spec = json!({"podSelector": {}, "ingress": [{"from": [{"ipBlock": {"cidr": "192.0.2.1/24"}}]}]});
+async fn an_ambiguous_range_is_refused() {
+    for (cidr, expected) in [("192.0.2.1/24", 422), ("192.0.2.0/24", 201)] {
+        let h = Harness::new();
+        let spec = json!({"podSelector": {}, "ingress": [{"from": [{"ipBlock": {"cidr": cidr}}]}]});
         let policy = json!({"metadata": {"name": "p"}, "spec": spec});
         let (code, response) = h.post("/apis/networking.k8s.io/v1/namespaces/default/networkpolicies", policy).await;
         assert_eq!(code, expected, "{response}");

@@ -2,7 +2,6 @@
 
 use super::admission::{API, MAPS, add_webhooks, create, named};
 use crate::testing::Harness;
-use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
 use coracle_apimachinery::metrics::Text;
 use serde_json::{Value, json};
 
@@ -35,12 +34,6 @@ async fn bind(h: &Harness, name: &str, expressions: &[&str], more: Value) {
 /// Appends to `data.calls`.
 fn append(text: &str) -> String {
     format!("Object{{data: {{'calls': object.?data.calls.orValue('') + '{text}'}}}}")
-}
-
-async fn validating_strictly() -> Harness {
-    let (h, annotations) = (Harness::new(), json!({ WiderDefault::StrictValidation.annotation(): "true" }));
-    create(&h, "/api/v1/namespaces", json!({ "metadata": { "name": NAMESPACE, "annotations": annotations } })).await;
-    h
 }
 
 #[tokio::test]
@@ -111,15 +104,13 @@ async fn a_mutation_that_fails_is_skipped_or_refuses_the_request() {
 }
 
 #[tokio::test]
-async fn wrong_names_fail_only_where_validation_is_strict() {
+async fn wrong_names_fail() {
     for (expression, code, text) in [
         ("Object{metadata: Object.meta{labels: {'a': 'b'}}}", 403, "unexpected type name \"Object.meta\""),
         ("[JSONPatch{op: 'add', path: '/date', value: {}}]", 500, "strict decoding error: unknown field \"date\""),
     ] {
-        let (upgraded, new) = (Harness::new(), validating_strictly().await);
-        bind(&upgraded, "p", &[expression], json!({})).await;
+        let new = Harness::new();
         bind(&new, "p", &[expression], json!({})).await;
-        create(&upgraded, MAPS, named("a")).await;
         let (found, status) = new.post(MAPS, named("a")).await;
         assert!(found == code && status["message"].as_str().unwrap().contains(text), "{status}");
     }
@@ -127,7 +118,7 @@ async fn wrong_names_fail_only_where_validation_is_strict() {
 
 #[tokio::test]
 async fn reserved_names_later_functions_and_patches_of_other_types_are_refused() {
-    let (h, url) = (validating_strictly().await, format!("{API}/mutatingadmissionpolicies"));
+    let (h, url) = (Harness::new(), format!("{API}/mutatingadmissionpolicies"));
     for (name, expression, text) in [
         ("a.static.k8s.io", "Object{}", "are reserved for static manifest-based configurations"),
         ("a", "Object{a: [1].includes(1)}", "undeclared reference to 'includes'"),

@@ -1,7 +1,6 @@
-//! What a write of the status changes in the metadata, and whom its stricter rules refuse.
+//! What a write of the status changes in the metadata, and what its stricter rules refuse.
 
 use crate::testing::Harness;
-use coracle_apimachinery::kubernetes::{BUILD_SUFFIX, RELEASE};
 use coracle_auth::Identity;
 use serde_json::{Value, json};
 
@@ -21,27 +20,19 @@ async fn a_finalizer_is_added_and_removed_through_the_status() {
 }
 
 #[tokio::test]
-async fn stricter_rules_refuse_only_in_a_new_cluster_and_never_an_outdated_agent() {
+async fn stricter_rules_refuse_users_and_nodes() {
     let url = "/api/v1/namespaces/default/pods/p/status";
-    let (user, node) = (Identity::apiserver(), Identity::node("n"));
-    for (is_new, caller, release, code) in [
-        (true, &user, "v1.35.4", 422),
-        (true, &node, RELEASE, 422),
-        (true, &node, "v1.35.4", 200),
-        (false, &node, RELEASE, 200),
-        (false, &user, RELEASE, 200),
-    ] {
-        let h = Harness::with_strict_validation(is_new).await;
-        let status = json!({"nodeInfo": {"kubeletVersion": format!("{release}{BUILD_SUFFIX}")}});
-        assert_eq!(h.post("/api/v1/nodes", json!({"metadata": {"name": "n"}, "status": status})).await.0, 201);
+    for caller in &[Identity::apiserver(), Identity::node("n")] {
+        let h = Harness::new();
+        assert_eq!(h.post("/api/v1/nodes", json!({"metadata": {"name": "n"}})).await.0, 201);
         let spec = json!({"nodeName": "n", "restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
         assert_eq!(h.post(super::PODS, json!({"metadata": {"name": "p"}, "spec": spec})).await.0, 201);
         let state = |state: Value| json!({"status": {"containerStatuses": [{"name": "c", "state": state}]}});
         assert_eq!(h.send("PATCH", url, &MERGE, state(json!({"terminated": {"exitCode": 1}}))).await.0, 200);
         let response = h.raw_as(caller, "PATCH", url, &MERGE, state(json!({"running": {}})).to_string()).await;
-        assert_eq!((response.status().as_u16(), response.headers().contains_key("warning")), (code, code == 200));
+        assert_eq!(response.status().as_u16(), 422);
         let class = json!({"status": {"qosClass": "Guaranteed"}});
-        assert_eq!(h.send_as(caller, "PATCH", url, &MERGE, class).await.0, code);
+        assert_eq!(h.send_as(caller, "PATCH", url, &MERGE, class).await.0, 422);
         assert_eq!(h.get(url).await.1["status"]["qosClass"], "BestEffort");
     }
 }

@@ -14,7 +14,6 @@ use coracle_apimachinery::field::{FieldError, aggregate};
 use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
 use coracle_storage::object::{meta, metadata_mut};
-use coracle_strategy::stricter;
 use http::Response;
 use serde_json::{Value, json};
 
@@ -47,9 +46,6 @@ async fn bind(call: &Call<'_>, name: &str, mut binding: Value, options: &WriteOp
     } else if errors.is_empty() {
         let faults = names::dns1123_subdomain(target("name")).into_iter();
         errors.extend(faults.map(|why| FieldError::invalid("target.name", target("name"), why)));
-        if !errors.is_empty() && !stricter::is_enforced(&call.context(&name, "", options.dry_run)) {
-            call.warn(errors.drain(..).map(|error| error.to_string()));
-        }
     }
     if let Some(message) = aggregate(errors.iter().map(ToString::to_string)) {
         return Err(Status::new(http::StatusCode::INTERNAL_SERVER_ERROR, "", message));

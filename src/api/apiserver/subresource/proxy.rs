@@ -9,14 +9,13 @@ use crate::routing::call::Call;
 use crate::routing::query::encode_path;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::budget::Lazy;
-use coracle_apimachinery::defaults::WiderDefault;
+use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
 use coracle_apimachinery::status::Status;
 use coracle_auth::routes;
 use coracle_common::routes::Entrance;
 use coracle_http::Io;
 use coracle_http::client::{Http1Options, http1};
 use coracle_storage::object;
-use coracle_strategy::stricter;
 use coracle_webhook::Pod;
 use coracle_webhook::dial::reach;
 use coracle_webhook::endpoints::{self, Ready, is_reachable};
@@ -83,8 +82,7 @@ pub async fn proxy(call: &Call<'_>, incoming: Incoming) -> Result<Response<Body>
             }
         }
         // An upgrade must not open the machine's logs to those who may only read from its kubelet, such as scrapers.
-        let is_withheld = kubelet_paths::reads_node_logs(&path)
-            && !stricter::has_default(&call.context(name, "", false), WiderDefault::NodeLogs);
+        let is_withheld = kubelet_paths::reads_node_logs(&path) && !has_node_logs(&call.context(name, "", false));
         if (kubelet_paths::acts(&path) || is_withheld) && call.info.verb != "create" {
             call.authorize("create").await?;
         }
@@ -256,6 +254,13 @@ fn through(mut response: Response<Body>, links: Links) -> Response<Body> {
         return response.map(|page| html::rewrite(page, links));
     }
     response
+}
+
+/// Whether the switch `node-logs` is known to be on. Reads the store.
+fn has_node_logs(context: &coracle_strategy::Context<'_>) -> bool {
+    let key = coracle_storage::objects::prefix("", "namespaces", "") + NAMESPACE;
+    let Ok(Some(stored)) = context.backend.get(key.as_bytes()) else { return false };
+    WiderDefault::NodeLogs.is_on_in(&coracle_apimachinery::json::from_slice(&stored.value).unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -45,7 +45,8 @@ struct Transcript {
 
 impl Transcript {
     async fn new() -> Transcript {
-        let harness = Harness::with_strict_validation(true).await;
+        let harness = Harness::new();
+        assert_eq!(harness.post("/api/v1/namespaces", json!({"metadata": {"name": "kube-system"}})).await.0, 201);
         Transcript { harness, upstream: std::env::var("CORACLE_UPSTREAM").ok(), text: String::new() }
     }
 

@@ -17,7 +17,6 @@ use coracle_schema::managed::{self, merge_configuration};
 use coracle_schema::typed;
 use coracle_storage::object;
 use coracle_store::prefix_end;
-use coracle_strategy::stricter;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
@@ -215,10 +214,6 @@ impl ObjectInterfaces for Call<'_> {
         let Some(id) = schema.by_gvk(&kind.group, &kind.version, &kind.name) else { return Ok(Vec::new()) };
         let (_, findings) = typed::decode(schema, id, true, object.clone()).map_err(|error| error.to_string())?;
         findings.error.map_or(Ok(findings.strict), Err)
-    }
-
-    fn is_strict(&self) -> bool {
-        stricter::is_enforced(&self.context("", "", false))
     }
 
     fn kind_of(&self, resource: &GroupVersion) -> Option<GroupVersion> {

@@ -121,13 +121,7 @@ pub fn validate(
     }
     // Some cases of such a rule have always been refused.
     strict.retain(|error| !errors.contains(error));
-    if !strict.is_empty() {
-        if stricter::is_enforced(context) {
-            errors.extend(strict);
-        } else {
-            call.warn(strict.iter().map(ToString::to_string));
-        }
-    }
+    errors.extend(strict);
     if !errors.is_empty() {
         if resource.definition().is_none() {
             internal::restate(call.storage_kind().group, &resource.kind, object, &mut errors);

@@ -42,7 +42,7 @@ use super::address::ambiguous_ip;
 use super::field::Field;
 use super::selector::{annotations, labels};
 use super::value::{list, object_mut};
-use super::{Context, Strategy, gated, stricter, warnings};
+use super::{Context, Strategy, gated, warnings};
 
 const MIRROR: &str = "kubernetes.io/config.mirror";
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
@@ -129,9 +129,9 @@ fn prepare_create(context: &Context<'_>, new: &mut Value) {
 
 fn prepare_update(context: &Context<'_>, new: &mut Value, old: &Value) {
     if context.subresource == "status" {
-        // The class never changes: another one is refused or ignored, and a client that does not know of it must not drop it.
+        // The class never changes: another one is refused, and a client that does not know of it must not drop it.
         let (sent, class) = (&new["status"]["qosClass"], &old["status"]["qosClass"]);
-        if sent != class && (sent.as_str().is_none_or(str::is_empty) || !stricter::is_enforced(context)) {
+        if sent != class && sent.as_str().is_none_or(str::is_empty) {
             object_mut(new, "status").insert("qosClass".to_owned(), class.clone());
         }
         // After a failed binding, the scheduler must be able to withdraw the claim that it has deleted.
@@ -236,7 +236,7 @@ pub(crate) fn template(template: &Field) -> ErrorList {
     errors
 }
 
-/// The [stricter] rules for the spec of a pod or a template at this path of an object.
+/// The [stricter](crate::stricter) rules for the spec of a pod or a template at this path of an object.
 pub(crate) fn stricter_spec(object: &Value, path: &str) -> ErrorList {
     let mut errors = ErrorList::new();
     let root = Field::new(object, "");

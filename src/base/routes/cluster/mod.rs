@@ -1,4 +1,4 @@
-//! The settings of the whole cluster: its wider defaults, and the values of k3s's Traefik chart.
+//! The settings of the whole cluster: its switches, and the values of k3s's Traefik chart.
 //!
 //! Servers digest them into one object of [`Kind::Settings`], so they change together with the routes. Nodes receive only its `spec`,
 //! which has no value that [`Cluster`] does not read.
@@ -20,7 +20,7 @@ mod values;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
+use coracle_apimachinery::defaults::{self, NAMESPACE, WiderDefault};
 use coracle_apimachinery::json::text;
 use coracle_apimachinery::selector::Selector;
 use coracle_apimachinery::{budget, duration};
@@ -99,7 +99,7 @@ enum Unset {
 }
 
 impl Objects {
-    /// Without the object, as from a server of an earlier release, no wider default is on.
+    /// Without the object, every switch is off.
     pub fn cluster(&self) -> &Cluster {
         self.derived(Kind::Settings, &origin().name, |it| Cluster::read(&it["spec"])).unwrap_or(Cluster::plain())
     }
@@ -155,10 +155,8 @@ impl Cluster {
         cluster.all_entry_points.iter_mut().for_each(|entry| entry.is_closed = spec["isBroken"] == true);
         cluster.labels_routes = spec["isScraped"] == true || cluster.access_log.file().is_some();
         let metrics = cluster.all_entry_points.iter().position(EntryPoint::is_for_metrics);
-        let is_served = cluster.is_on(WiderDefault::TraefikChart)
-            && !cluster.has_traefik
-            && cluster.prometheus.is_enabled != Some(false)
-            && !cluster.guards_metrics();
+        let is_served =
+            !cluster.has_traefik && cluster.prometheus.is_enabled != Some(false) && !cluster.guards_metrics();
         cluster.metrics_entry = metrics.map(|at| cluster.all_entry_points.remove(at)).filter(|_| is_served);
         cluster
     }
@@ -238,12 +236,18 @@ pub fn origin() -> Origin {
     Origin { kind: Kind::Settings, name: Name::new(NAMESPACE, NAME) }
 }
 
-/// That object for a cluster with all wider defaults and these values of the chart.
+/// That object for a cluster with all switches on and these values of the chart.
 pub fn of_new_cluster(values: &Value) -> Value {
     let mut object = digest(values).unwrap_or_else(|_| json!({"spec": {"isBroken": true}}));
     object["metadata"] = json!({"namespace": NAMESPACE, "name": NAME});
-    WiderDefault::ALL.iter().for_each(|default| object["spec"]["defaults"][default.annotation()] = "true".into());
+    object["spec"]["defaults"] = switches(|_| true);
     object
+}
+
+/// The field `spec.defaults` of that object. With the retired switches, a proxy of the previous release compiles the same routes.
+pub fn switches(is_on: impl Fn(WiderDefault) -> bool) -> Value {
+    let current = WiderDefault::ALL.iter().map(|switch| (switch.annotation(), is_on(*switch)));
+    current.chain(defaults::RETIRED.map(|key| (key, true))).map(|(key, value)| (key, value.to_string())).collect()
 }
 
 /// Empty on nodes.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
+use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
 use ipnet::IpNet;
@@ -94,7 +94,7 @@ pub fn wanted(objects: &Objects, balancer: Balancer, ports: &BTreeSet<u16>) -> V
         let is_balanced = match balancer {
             Balancer::Nodes => false,
             Balancer::Pool => needing.contains(&name),
-            Balancer::External => cluster.is_on(WiderDefault::TraefikChart),
+            Balancer::External => true,
         };
         if spec["type"] == "LoadBalancer" && !is_balanced && spec["loadBalancerClass"].is_null() {
             let has_node_ports = exposed(objects, key).any(|entry| entry.node_port != 0);
@@ -163,7 +163,7 @@ pub fn leading(objects: &Objects) -> Vec<&Value> {
     };
     let names = objects.names(Kind::Service).filter(|name| name.namespace == NAMESPACE && !cluster.has_traefik);
     let services = names.filter_map(|name| objects.get(Kind::Service, name));
-    services.filter(|it| is_own(it) || (cluster.is_on(WiderDefault::TraefikChart) && selects(it))).collect()
+    services.filter(|it| is_own(it) || selects(it)).collect()
 }
 
 /// The ports of such a Service by name, each with the port of the nodes that it leads to.

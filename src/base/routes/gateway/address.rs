@@ -8,7 +8,6 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use coracle_apimachinery::address::parse_ip;
-use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::load_balancer::AddressPool;
 use coracle_apimachinery::ordering::Gather;
@@ -146,17 +145,6 @@ fn received_by(service: &Value) -> Vec<IpAddr> {
     items(&service["status"]["loadBalancer"]["ingress"]).filter_map(|entry| parse_ip(text(entry, "ip"))).collect()
 }
 
-/// For a Gateway that an upgrade has left on the shared addresses.
-pub(super) fn shared_by_accident(gateway: &Gateway<'_>) -> Option<Fault> {
-    (gateway.is_separate && !gateway.has_own_address).then(|| {
-        let (separate, share) = (WiderDefault::SeparateEntrances.remedy(), how_to_share(gateway));
-        Fault::new(
-            "SharedEntrance",
-            format!("{SEPARATE}, but it has the shared ones; to change that: {separate}; {share}"),
-        )
-    })
-}
-
 fn how_to_share(gateway: &Gateway<'_>) -> String {
     let (class, key) = (gateway.spec.class_name, super::class::ADDRESSES_ANNOTATION);
     format!("to serve it beside all other routes: kubectl annotate gatewayclass {class} {key}=Shared")
@@ -170,7 +158,7 @@ pub fn wanted_services(
     existing: &BTreeMap<String, Value>,
     pool: Option<&AddressPool>,
 ) -> Vec<Value> {
-    if pool.map_or(!objects.cluster().is_on(WiderDefault::SeparateEntrances), AddressPool::is_empty) {
+    if pool.is_some_and(AddressPool::is_empty) {
         return Vec::new();
     }
     let entries = existing.values().flat_map(|service| items(&service["spec"]["ports"]));

@@ -52,7 +52,6 @@ pub(crate) fn add(builder: &mut Builder<'_>) {
     let opened = gateway.listeners.iter().map(|listener| open_listener(builder, gateway, listener)).collect();
     let listeners = Arc::new(Listeners { opened, is_closed: builder.closure.is_some(), client_certificate });
     Frontend { gateway, listeners: &listeners }.report(builder);
-    address::shared_by_accident(gateway).iter().for_each(|fault| fault.report(builder));
     builder.fragment.links.listeners = Some(listeners);
 }
 

@@ -1,6 +1,5 @@
 //! The Gateways of our classes, as far as their own fields decide.
 
-use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
 use coracle_apimachinery::selector::Selector;
 use serde_json::{Map, Value};
@@ -85,9 +84,7 @@ impl<'a> Gateway<'a> {
         let is_separate = spec.addresses.is_empty()
             && annotation(class, class::ADDRESSES_ANNOTATION).is_none()
             && address::is_separate(objects, name, &spec);
-        let has_own_address = per_gateway == Ok(true)
-            || !spec.addresses.is_empty()
-            || (is_separate && objects.cluster().is_on(WiderDefault::SeparateEntrances));
+        let has_own_address = per_gateway == Ok(true) || !spec.addresses.is_empty() || is_separate;
         let refusal = match per_gateway {
             Ok(_) => check(&spec).err(),
             Err(fault) => Some(fault.at("the GatewayClass is not accepted")),

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use coracle_apimachinery::address;
-use coracle_apimachinery::defaults::WiderDefault;
 use http::{HeaderName, HeaderValue, Method, Uri};
 use ipnet::IpNet;
 use serde_json::Value;
@@ -85,7 +84,7 @@ fn read_users(objects: &Objects, name: &Name, format: UserFormat) -> Result<Vec<
         (UserFormat::Traefik, [key]) => {
             let file = read(key)?;
             let is_odd = |line: &str| !line.is_empty() && line.split(':').count() != 2;
-            if objects.cluster().is_on(WiderDefault::ClassMatching) && file.lines().any(is_odd) {
+            if file.lines().any(is_odd) {
                 return Err(format!("each line of Secret {name} must be USER:HASH, without comments"));
             }
             htpasswd(&file)

@@ -43,7 +43,7 @@ pub(super) fn resolve<'a>(
     let number = port.and_then(|port| u16::try_from(port.number?).ok()).filter(|number| *number != 0);
     let port = number.map_or(by_name, PortRef::Number);
     let port = resolve::service_port(builder.objects, builder.options, &name, port)?;
-    if port.external_name.is_some() && super::paths::follows(builder, ingress, "traefik") {
+    if port.external_name.is_some() && ingress.class == "traefik" {
         builder.objects.cluster().ingresses.check_external(&name, "Ingress")?;
     }
     let requested = builder.objects.derived(Kind::Service, &name, |service| traefik::read_service(&name, service));
@@ -63,22 +63,17 @@ pub(super) fn resolve<'a>(
         let has_own = trust.roots.is_some()
             || trust.server_name.is_some()
             || (trust.is_unverified && requested.transport.is_empty());
-        match transport::read(
+        let (transport_trust, transport_reuse) = transport::read(
             builder,
             Kind::ServersTransport,
             &name.namespace,
             &requested.transport,
             timeouts,
             findings,
-        ) {
-            Ok((transport_trust, transport_reuse)) => {
-                reuse = reuse.or(Some(transport_reuse));
-                if !has_own {
-                    trust = transport_trust;
-                }
-            }
-            Err(error) if crate::traefik_kinds::are_enabled(builder.objects) => return Err(error),
-            Err(error) => findings.unsupported(format!("Service {name}: {}", error.text)),
+        )?;
+        reuse = reuse.or(Some(transport_reuse));
+        if !has_own {
+            trust = transport_trust;
         }
     }
     let trust = (is_tls && !settings.passthrough).then_some(trust);

@@ -17,10 +17,10 @@ const DEFAULT_MIN_SIZE: u64 = 1024;
 /// Each copies the request's URL into the target of an error page.
 const URLS_MAX: usize = 4;
 
-pub(super) fn buffering(spec: &Buffering, is_exact: bool) -> Vec<Filter> {
+pub(super) fn buffering(spec: &Buffering) -> Vec<Filter> {
     let filters = [
         spec.max_request.0.map(Filter::BodyLimit),
-        is_exact.then_some(Filter::Buffer),
+        Some(Filter::Buffer),
         spec.max_response.0.map(Filter::ResponseLimit),
     ];
     filters.into_iter().flatten().collect()

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::annotations::{Annotations, NGINX, is_off};
 use super::nginx::own_secret;
 use super::spec::Ingress;
-use super::{entry, paths, tls};
+use super::{entry, tls};
 use crate::builder::Builder;
 use crate::excerpts::Omission;
 use crate::message::Message;
@@ -29,8 +29,8 @@ pub(super) fn require(
     let Some(secret) = annotations.parse(NGINX, "auth-tls-secret", expected, read)? else { return Ok(()) };
     let fault = |text: &str| Message::from(format!("annotation {NGINX}auth-tls-secret needs {text}"));
     // Other classes do not redirect plain HTTP, which has no certificates.
-    if !paths::follows(builder, ingress, "nginx") || annotation(ingress.object, tls::OPTIONS).is_some() {
-        return Err(fault("the class nginx, the default class-matching, and no router.tls.options"));
+    if ingress.class != "nginx" || annotation(ingress.object, tls::OPTIONS).is_some() {
+        return Err(fault("the class nginx and no router.tls.options"));
     }
     if hosts.iter().any(|host| builder.owners.of(host).is_none_or(|owner| owner.namespace != namespace)) {
         return Err(fault("a host of this namespace in each rule"));

@@ -1,6 +1,6 @@
 //! The entry points of a route, and the Middlewares that they put before its own.
 
-use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
+use coracle_apimachinery::defaults::NAMESPACE;
 use serde_json::Value;
 
 use super::annotations::{Findings, TRAEFIK, list};
@@ -74,14 +74,12 @@ pub(super) fn is_withheld(objects: &Objects, class: &str, findings: &mut Finding
     if of_class(objects, class).is_some() || !cluster::is_separate_class(objects, Kind::IngressClass, class) {
         return false;
     }
-    let is_on = objects.cluster().is_on(WiderDefault::SeparateEntrances);
-    let (reason, verb) = if is_on { ("NotServed", "would share") } else { ("SharedEntrance", "shares") };
     let message = format!(
-        "its class {verb} the addresses of the other classes; give it other entry points (docs/ingress.md), or accept that with: \
+        "its class would share the addresses of the other classes; give it other entry points (docs/ingress.md), or accept that with: \
          kubectl annotate ingressclass {class} {CLASS_ANNOTATION}=web,websecure"
     );
-    findings.add(reason, message);
-    is_on
+    findings.add("NotServed", message);
+    true
 }
 
 /// They are found on behalf of `kube-system`, so a namespace cannot replace one with its own.

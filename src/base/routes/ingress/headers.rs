@@ -27,8 +27,7 @@ pub(super) fn translate(
     } else if permanent || temporary {
         filters.extend([Filter::PreserveMethod, scheme_redirect("https", None, redirect_status(!temporary))]);
     }
-    let is_exact = crate::traefik_kinds::are_enabled(builder.objects);
-    filters.extend(if is_exact { cors(builder, spec)? } else { super::upgraded::cors(spec, skipped) });
+    filters.extend(cors(builder, spec)?);
 
     let mut request = custom(spec.request, "customRequestHeaders", skipped)?;
     if let Some(at) = request.set.iter().position(|(name, _)| name == header::HOST) {
@@ -56,19 +55,14 @@ pub(super) fn translate(
         response.set.extend(value.0.clone().map(|value| (HeaderName::from_static(name), value)));
     }
     let custom_response = custom(spec.response, "customResponseHeaders", skipped)?;
-    if is_exact {
-        response.set.retain(|(name, _)| !custom_response.remove.contains(name));
-        response.set.extend(custom_response.set);
-    } else {
-        response.set = [custom_response.set, response.set].concat();
-        response.set.extend(strict_transport_security(spec).map(|value| (header::STRICT_TRANSPORT_SECURITY, value)));
-    }
+    response.set.retain(|(name, _)| !custom_response.remove.contains(name));
+    response.set.extend(custom_response.set);
     response.remove = custom_response.remove;
 
     let is_used = |changes: &HeaderChanges| *changes != HeaderChanges::default();
     filters.extend(Some(request).filter(is_used).map(Filter::RequestHeaders));
     filters.extend(Some(response).filter(is_used).map(Filter::ResponseHeaders));
-    if is_exact && !spec.is_development {
+    if !spec.is_development {
         restrict_hosts_and_scheme(spec, &mut filters, skipped)?;
     }
     let has_inert_fields = spec.is_development

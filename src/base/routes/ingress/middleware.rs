@@ -1,6 +1,5 @@
 //! Finds the Middlewares that an Ingress names, and flattens their chains.
 
-use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::ordering::Order;
 use serde_json::Value;
 
@@ -122,9 +121,6 @@ impl<'a> Middlewares<'a> {
             )));
         };
         let mut reader = Reader::default();
-        if !crate::traefik_kinds::are_enabled(self.0) {
-            reader.withholds = Some(super::upgraded::withholds);
-        }
         let options = Options::decode(kind, value, &mut reader).ok_or_else(|| "must be an object".to_owned());
         let options =
             reader.error.map_or(options, Err).map_err(|error| fault(format!("Middleware {name}: {kind}: {error}")))?;
@@ -148,10 +144,9 @@ impl<'a> Middlewares<'a> {
                 let found = self.get(&wanted);
                 found.ok_or_else(|| fault(format!("Middleware {wanted} in the chain {name} does not exist")))?
             };
-            let cluster = self.0.cluster();
             let is_foreign =
                 next.name.namespace != name.namespace && next.shared_with.is_none() && !link.name.contains('@');
-            if is_foreign && cluster.is_on(WiderDefault::ClassMatching) && !cluster.allow_cross_namespace {
+            if is_foreign && !self.0.cluster().allow_cross_namespace {
                 return Err(fault(format!(
                     "the chain {name} needs allowCrossNamespace, or {SHARE_ANNOTATION} on {}",
                     next.name

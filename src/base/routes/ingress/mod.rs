@@ -17,7 +17,6 @@
 //! | `outpost` | the path that authentik serves on the hosts of other namespaces |
 //! | `paths` | path types and regular expressions |
 //! | `tls` | certificates |
-//! | `upgraded` | what a cluster from an earlier release keeps |
 //! | `rules` | puts it together |
 //! | `routers` | IngressRoute and IngressRouteTCP |
 
@@ -47,7 +46,6 @@ mod tests;
 mod tls;
 mod traefik;
 mod transport;
-mod upgraded;
 
 use std::sync::Arc;
 
@@ -71,7 +69,7 @@ pub(crate) fn outline(objects: &Objects, origin: &Origin) -> Option<Outline> {
     let ingress = Ingress::new(origin, &document);
     let (namespace, references) = (ingress.namespace(), ingress.references(objects));
     let shared_with = outpost::shares(namespace, ingress.object, &references);
-    let yields = outpost::has_only(objects, ingress.paths.iter().map(|it| it.path));
+    let yields = outpost::has_only(ingress.paths.iter().map(|it| it.path));
     // The solver of cert-manager exists for a minute, and must not displace the routes for which it gets a certificate.
     let is_solver = !ingress.paths.is_empty() && ingress.paths.iter().all(|it| it.path.starts_with(challenges::PATH));
     let claim = |host: &Host| Claim {

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use coracle_apimachinery::defaults::WiderDefault;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 
 use super::access::{self, UserFormat};
 use super::annotations::{Annotations, Findings, NGINX, boolean, list};
+use super::credentials;
 use super::default_backend::DefaultBackend;
 use super::settings::{self, Cookie, HttpsRedirect, Matcher, PendingAuth, Settings};
 use super::spec::Ingress;
-use super::{credentials, upgraded};
 use crate::builder::Builder;
 use crate::excerpts::Omission;
 use crate::filter::{BasicAuth, Cors, Filter, HeaderChanges, RateLimit};
@@ -86,7 +85,7 @@ pub(super) fn read<'a>(
     let mut reader = Reader { builder, namespace: ingress.namespace(), annotations, settings, findings };
     // Manifests for Traefik often carry a `rewrite-target` that never applied. Only restrictions count there.
     let changes_behaviour = ingress.class != "traefik";
-    if super::paths::follows(reader.builder, ingress, "") {
+    if ingress.class.is_empty() {
         reader.skip_leftovers(ingress);
     }
     reader.source_ranges();
@@ -95,7 +94,7 @@ pub(super) fn read<'a>(
         reader.cors();
         reader.redirects(ingress.class == "nginx");
         reader.rewrites(uses_regex(ingress));
-        let has_defaults = super::paths::follows(reader.builder, ingress, "nginx");
+        let has_defaults = ingress.class == "nginx";
         reader.upstream(has_defaults.then_some(DEFAULT_BODY_SIZE));
         reader.buffering_and_retries(has_defaults);
         reader.reuse();
@@ -121,25 +120,6 @@ struct Reader<'r, 'b, 'a> {
 impl<'a> Reader<'_, '_, 'a> {
     fn take(&mut self, name: &str) -> Option<&'a str> {
         self.annotations.take(NGINX, name)
-    }
-
-    /// Closes the routes of an upgraded cluster if `is_used`. Returns whether it is such a cluster.
-    fn withhold(&mut self, what: &str, is_used: bool) -> bool {
-        let is_upgraded = !self.builder.objects.cluster().is_on(WiderDefault::ClassMatching);
-        if is_upgraded && is_used {
-            self.findings.close(upgraded::needs(what, WiderDefault::ClassMatching));
-        }
-        is_upgraded
-    }
-
-    /// Reports an annotation that an upgraded cluster keeps ignoring. Returns whether it is such a cluster.
-    fn keeps_ignoring(&mut self, name: &str) -> bool {
-        let is_upgraded = self.withhold(name, false);
-        if is_upgraded {
-            self.findings
-                .unsupported(upgraded::needs(&format!("annotation {NGINX}{name}"), WiderDefault::ClassMatching));
-        }
-        is_upgraded
     }
 
     /// An invalid value is reported and ignored.
@@ -265,8 +245,6 @@ impl<'a> Reader<'_, '_, 'a> {
         let target = self.annotations.parse(NGINX, "rewrite-target", expected, path);
         let has_target = target != Ok(None);
         self.settings.rewrite = self.findings.required(target).flatten().filter(|_| uses_regex);
-        let is_url = self.settings.rewrite.as_ref().is_some_and(|target| target.starts_with("http"));
-        self.withhold("a URL in rewrite-target", is_url);
         if uses_regex && (is_explicit || has_target) {
             self.settings.matcher = Matcher::NginxRegex;
         }
@@ -349,7 +327,7 @@ impl<'a> Reader<'_, '_, 'a> {
         let read =
             |text: &str| Some(text.replace("binary_remote_addr", "remote_addr")).filter(|it| has_known_variables(it));
         let key = self.optional("upstream-hash-by", "a text with variables such as $request_uri or $http_*", read);
-        if let Some(key) = key.filter(|_| !self.keeps_ignoring("upstream-hash-by")) {
+        if let Some(key) = key {
             self.settings.filters.push(Filter::HashBy(key));
         }
     }
@@ -358,8 +336,7 @@ impl<'a> Reader<'_, '_, 'a> {
         let find = |name: &str| DefaultBackend::find(self.builder, &Name::new(self.namespace, name));
         let found =
             self.annotations.parse(NGINX, "default-backend", "a Service of this namespace with a TCP port", find);
-        let found = self.findings.optional(found);
-        let Some(mut found) = found.filter(|_| !self.keeps_ignoring("default-backend")) else { return };
+        let Some(mut found) = self.findings.optional(found) else { return };
         let status = |text: &str| text.parse::<u16>().ok().filter(|it| (300..600).contains(it)).map(|it| it..=it);
         let read = |text: &str| list(text).map(status).collect::<Option<Vec<_>>>();
         found.statuses = self.optional("custom-http-errors", "statuses from 300 to 599", read).unwrap_or_default();
@@ -369,7 +346,7 @@ impl<'a> Reader<'_, '_, 'a> {
     /// With `any`, an allowlist exempts its clients from authentication, and keeps no others out.
     fn satisfy(&mut self) {
         let mode = self.optional("satisfy", "all or any", |text| matches!(text, "all" | "any").then_some(text));
-        if mode != Some("any") || self.keeps_ignoring("satisfy") {
+        if mode != Some("any") {
             return;
         }
         let Settings { filters, external_auth, allowed_sources, .. } = &mut *self.settings;
@@ -463,10 +440,6 @@ impl<'a> Reader<'_, '_, 'a> {
         let snippet = self.take("auth-snippet").unwrap_or_default();
         let expected = "a ConfigMap in the namespace of the Ingress";
         let map = self.required("auth-proxy-set-headers", expected, |text| own_secret(namespace, text));
-        let is_used = map.is_some() || !upgraded::is_redundant(snippet);
-        if self.withhold("this auth-snippet or auth-proxy-set-headers", is_used) {
-            return Ok(Vec::new());
-        }
         let redirect = self.take("auth-request-redirect").unwrap_or("$request_uri");
         let mut all = vec![("x-sent-from", "nginx-ingress-controller"), ("x-auth-request-redirect", redirect)];
         if let Some(name) = map {

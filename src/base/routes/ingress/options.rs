@@ -31,8 +31,6 @@ pub(super) enum Options<'a> {
     StripPrefixRegex(StripPrefixRegex<'a>),
     /// A type that the proxy lacks and that restricts nothing.
     Harmless,
-    /// See [`super::upgraded::withholds`].
-    Withheld,
     Unknown,
 }
 
@@ -40,7 +38,6 @@ impl<'a> Options<'a> {
     /// `None` if the value is not an object.
     pub(super) fn decode(kind: &str, value: &'a Value, reader: &mut Reader<'a>) -> Option<Self> {
         Some(match kind {
-            _ if reader.withholds.is_some_and(|withholds| withholds(kind)) => Self::Withheld,
             "addPrefix" => Self::AddPrefix(Decode::decode(value, reader)?),
             "basicAuth" => Self::BasicAuth(Decode::decode(value, reader)?),
             "buffering" => Self::Buffering(Decode::decode(value, reader)?),

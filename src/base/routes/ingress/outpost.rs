@@ -7,20 +7,19 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::builder::Builder;
-use crate::objects::{Kind, Objects};
+use crate::objects::Kind;
 use crate::owners;
 use crate::references::Named;
 use crate::table::{Host, PathMatch};
-use crate::traefik_kinds;
 
 const PATH: &str = "/outpost.goauthentik.io";
 /// Namespaces that one route allows the path.
 const GUESTS_MAX: usize = 8;
 
 /// Whether an object has only paths of an outpost.
-pub(super) fn has_only<'a>(objects: &Objects, mut paths: impl Iterator<Item = &'a str>) -> bool {
+pub(super) fn has_only<'a>(mut paths: impl Iterator<Item = &'a str>) -> bool {
     let is_below = |path: &str| path.starts_with(PATH);
-    paths.next().is_some_and(is_below) && paths.all(is_below) && traefik_kinds::are_enabled(objects)
+    paths.next().is_some_and(is_below) && paths.all(is_below)
 }
 
 pub(crate) fn covers(path: &PathMatch) -> bool {

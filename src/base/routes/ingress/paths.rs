@@ -1,6 +1,5 @@
 //! Path types and regular expressions.
 
-use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::percent;
 use http::StatusCode;
 
@@ -23,11 +22,6 @@ pub(super) struct Matching {
     pub matches: Match,
     pub precedence: Precedence,
     pub rewrite: Option<Filter>,
-}
-
-/// Whether an Ingress has this class, and is matched as by its controller.
-pub(super) fn follows(builder: &Builder<'_>, ingress: &Ingress<'_>, class: &str) -> bool {
-    ingress.class == class && builder.objects.cluster().is_on(WiderDefault::ClassMatching)
 }
 
 /// nginx redirects `/app` to its location `/app/`, unless another one has that very path.
@@ -58,10 +52,10 @@ pub(super) fn compile(
     let is_traefik = ingress.class == "traefik"
         || settings.priority.is_some()
         || crate::objects::annotation(ingress.object, &format!("{TRAEFIK}router.middlewares")).is_some();
-    let (as_traefik, as_nginx) = (follows(builder, ingress, "traefik"), follows(builder, ingress, "nginx"));
+    let (as_traefik, as_nginx) = (ingress.class == "traefik", ingress.class == "nginx");
     let is_exact = is_exact && !(as_nginx && matcher == Matcher::NginxRegex);
     // Without a class too, a Middleware on `/admin` must cover `/admin.json` as it does in Traefik.
-    let is_loose = as_traefik || (is_traefik && follows(builder, ingress, ""));
+    let is_loose = as_traefik || (is_traefik && ingress.class.is_empty());
     let by_characters =
         (is_loose && !builder.objects.cluster().has_strict_prefixes) || (as_nginx && text.ends_with('/'));
     let looks_like_regex = text.contains(['*', '(', '[', '|', '^', '\\']);
@@ -99,13 +93,7 @@ pub(super) fn compile(
             PathMatch::Regex(pattern) => pattern.clone(),
             _ => findings.required(builder.pattern("^"))?,
         };
-        let is_exact = builder.objects.cluster().is_on(WiderDefault::ClassMatching);
-        (replacement != text).then_some(Filter::RewritePath(PathChange::Regex {
-            pattern,
-            replacement,
-            whole: true,
-            is_exact,
-        }))
+        (replacement != text).then_some(Filter::RewritePath(PathChange::Regex { pattern, replacement, whole: true }))
     });
     let mut matches = Match { path: matched, ..Match::default() };
     let mut precedence = Precedence::of(&matches);
@@ -119,10 +107,7 @@ pub(super) fn compile(
         precedence.length = length(text.len());
     }
     let value = settings.priority.unwrap_or_else(|| traefik_offset(&path.host) + own);
-    // After an upgrade, a wildcard must not start to take the requests of a host, which may be protected.
-    let is_on = builder.objects.cluster().is_on(WiderDefault::ClassMatching);
-    let competes = ingress.class != "nginx" && (is_on || crate::traefik_kinds::are_enabled(builder.objects));
-    matches.priority = competes.then_some(Priority { value, is_traefik: is_traefik && is_on });
+    matches.priority = (!as_nginx).then_some(Priority { value, is_traefik });
     Matching { matches, precedence, rewrite }
 }
 

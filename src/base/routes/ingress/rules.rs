@@ -67,7 +67,7 @@ pub(super) fn add<'a>(builder: &mut Builder<'_>, ingress: &'a Ingress<'a>) {
     let mut findings = Findings::default();
     let mut hosts = ingress.hosts.clone();
     // ingress-nginx limits a default backend to the hosts of its Ingress.
-    let has_default = default_backend(builder, ingress).is_some();
+    let has_default = default_backend(ingress).is_some();
     let catches_all = has_default && (ingress.class != "nginx" || hosts.is_empty());
     if !has_default && ingress.default_backend.is_some() {
         let message = "as in Traefik, spec.defaultBackend gets no requests beside rules; add a rule for the path /";
@@ -76,7 +76,7 @@ pub(super) fn add<'a>(builder: &mut Builder<'_>, ingress: &'a Ingress<'a>) {
     if (catches_all || hosts.is_empty()) && !hosts.contains(&Host::Any) {
         hosts.push(Host::Any);
     }
-    let is_outpost = super::outpost::has_only(builder.objects, ingress.paths.iter().map(|it| it.path));
+    let is_outpost = super::outpost::has_only(ingress.paths.iter().map(|it| it.path));
     hosts.retain(|host| {
         let checked = super::outpost::check(builder, host, is_outpost);
         checked.map_err(|message| findings.add("HostConflict", message)).is_ok()
@@ -124,7 +124,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         let faults = self.findings.closed.len();
         let ports = self.entry_points(&settings);
         // Without an entry point it does not exist in Traefik, so it must not displace a working Ingress with the same path.
-        let yields = self.findings.closed.len() > faults && paths::follows(self.builder, ingress, "traefik");
+        let yields = self.findings.closed.len() > faults && ingress.class == "traefik";
         if settings.priority.is_some() && !settings.late_filters.is_empty() && self.hosts.contains(&Host::Any) {
             self.findings.extend(self.builder.owners.unreached(ingress.namespace()));
         }
@@ -158,7 +158,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         }
         if !self.findings.closed.is_empty() || !settings.passthrough {
             tls::add(self.builder, ingress, self.hosts, self.findings);
-        } else if tls::option(self.builder.objects, ingress.object).is_some() {
+        } else if tls::option(ingress.object).is_some() {
             self.findings.close(format!("annotation {} cannot apply with {NGINX}ssl-passthrough", tls::OPTIONS));
         }
         let closed = (!self.findings.closed.is_empty()).then(|| closed_route(&origin));
@@ -258,7 +258,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         let mut settings = Settings::default();
         let mut annotations = Annotations::of(self.ingress.object);
         nginx::read(self.builder, self.ingress, &mut annotations, &mut settings, self.findings);
-        traefik::read(self.builder.objects, &mut annotations, &mut settings, self.findings);
+        traefik::read(&mut annotations, &mut settings, self.findings);
         if self.builder.closure.is_none() {
             for middleware in
                 self.findings.required(Middlewares(self.builder.objects).of(self.ingress)).unwrap_or_default()
@@ -290,7 +290,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
                 ingress.class == "nginx" && self.builder.facts.first(Input::RegexHost(namespace, &path.host)).is_some();
             let matcher = if is_regex_host { Matcher::NginxRegex } else { settings.matcher };
             let mut matching = paths::compile(self.builder, ingress, path, matcher, settings, self.findings);
-            if paths::follows(self.builder, ingress, "nginx") {
+            if ingress.class == "nginx" {
                 matching.matches.ends_search = self.owns(&path.host);
                 if let Some(matching) = paths::slash_redirect(&matching.matches.path) {
                     drafts.push(Draft { host: path.host.clone(), matching, path: path.path, backend: None });
@@ -306,9 +306,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
             Draft { host: host.clone(), matching, path: "/", backend }
         };
         for host in self.hosts {
-            drafts.extend(
-                default_backend(self.builder, ingress).map(|backend| whole(host, PathMatch::Any, LAST, Some(backend))),
-            );
+            drafts.extend(default_backend(ingress).map(|backend| whole(host, PathMatch::Any, LAST, Some(backend))));
             if settings.app_root.is_some() {
                 drafts.push(whole(host, PathMatch::Exact("/".to_owned()), APP_ROOT, None));
             }
@@ -366,7 +364,6 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
             return route;
         };
         route.filters.extend(match self.ingress.class {
-            class if !paths::follows(self.builder, self.ingress, class) => None,
             "nginx" => Some(Filter::Dialect(Dialect::Nginx)),
             "traefik" => Some(Filter::Dialect(Dialect::Traefik)),
             _ => None,
@@ -415,11 +412,10 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
                     if is_outside { Trust::UnlessPrivate(Vec::new()) } else { Trust::Unverified };
             }
         }
-        if paths::follows(self.builder, self.ingress, "nginx") {
+        if self.ingress.class == "nginx" {
             let host = url.parse::<http::Uri>().ok().and_then(|url| url.host()?.try_into().ok());
             auth.host = host.unwrap_or(auth.host);
         }
-        auth.options.is_exact = paths::follows(self.builder, self.ingress, self.ingress.class);
         auth.options.set.clone_from(&pending.set);
         auth.options.exempt.clone_from(&pending.exempt);
         auth.backend.reuse = pending.reuse;
@@ -466,8 +462,8 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
     }
 }
 
-fn default_backend<'a>(builder: &Builder<'_>, ingress: &Ingress<'a>) -> Option<&'a IngressBackend> {
-    ingress.default_backend.filter(|_| ingress.hosts.is_empty() || !paths::follows(builder, ingress, "traefik"))
+fn default_backend<'a>(ingress: &Ingress<'a>) -> Option<&'a IngressBackend> {
+    ingress.default_backend.filter(|_| ingress.hosts.is_empty() || ingress.class != "traefik")
 }
 
 fn listener(ingress: &Ingress<'_>, entry: &EntryPoint, host: &Host) -> Listener {

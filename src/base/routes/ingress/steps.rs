@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::names;
 use http::{HeaderName, StatusCode};
 
@@ -11,8 +10,8 @@ use super::annotations::Findings;
 use super::credentials::GUARD_FIELD;
 use super::middleware::Middleware;
 use super::options::{self, Options, is_unset};
-use super::settings::{BackendTrust, Settings, scheme_redirect};
-use super::{bodies, headers, transport, upgraded};
+use super::settings::{BackendTrust, Settings};
+use super::{bodies, headers, transport};
 use crate::builder::Builder;
 use crate::decode::owned;
 use crate::filter::{AuthOptions, BasicAuth, Filter, PathChange, RateLimit, Redirect, Source};
@@ -22,10 +21,8 @@ use crate::references::{Keys, Named};
 use crate::table::{Name, Pattern, Retry};
 
 /// Fields that the proxy lacks and that restrict nothing.
-const HARMLESS_FIELDS: [&str; 6] =
-    ["accessControlAllowOrigin", "publicKey", "redis", "retryExpression", "sslForceHost", "sslHost"];
-/// More of them, which keep a route closed without [`WiderDefault::TraefikKinds`].
-const WITHHELD_HARMLESS_FIELDS: [&str; 10] = [
+const HARMLESS_FIELDS: [&str; 16] = [
+    "accessControlAllowOrigin",
     "allowEncodedNullCharacter",
     "caOptional",
     "disableRetryOnNetworkError",
@@ -33,7 +30,12 @@ const WITHHELD_HARMLESS_FIELDS: [&str; 10] = [
     "ipv6Subnet",
     "maxRequestBodyBytes",
     "nativeLB",
+    "publicKey",
+    "redis",
+    "retryExpression",
     "retryNonIdempotentMethod",
+    "sslForceHost",
+    "sslHost",
     "status",
     "timeout",
 ];
@@ -99,7 +101,7 @@ pub(super) fn add(
 
 /// Whether a field that the proxy lacks is known to restrict nothing.
 pub(super) fn is_harmless(field: &str) -> bool {
-    HARMLESS_FIELDS.contains(&field) || WITHHELD_HARMLESS_FIELDS.contains(&field)
+    HARMLESS_FIELDS.contains(&field)
 }
 
 /// Traefik redirects GET with 301 or 302, and other methods with 308 or 307.
@@ -118,8 +120,6 @@ struct Step<'r, 'b> {
 
 impl Step<'_, '_> {
     fn translate(&mut self, options: &Options<'_>) -> Result<Vec<Filter>, Message> {
-        // What would change the routes of an existing cluster waits for its administrator.
-        let is_exact = crate::traefik_kinds::are_enabled(self.builder.objects);
         let rewrite = |change| Ok(vec![Filter::RewritePath(change)]);
         match options {
             Options::AddPrefix(spec) => rewrite(PathChange::Prepend(path("prefix", spec.prefix)?)),
@@ -129,17 +129,13 @@ impl Step<'_, '_> {
             }
             Options::StripPrefixRegex(spec) => {
                 let pattern = self.builder.pattern(&format!("^(?:{})", spec.regex.join("|")))?;
-                rewrite(if is_exact {
-                    PathChange::StripRegex(pattern)
-                } else {
-                    PathChange::Regex { pattern, replacement: String::new(), whole: false, is_exact }
-                })
+                rewrite(PathChange::StripRegex(pattern))
             }
             Options::ReplacePathRegex(spec) => {
                 let (pattern, replacement) = (self.pattern(spec.regex)?, spec.replacement.trim().to_owned());
-                rewrite(PathChange::Regex { pattern, replacement, whole: false, is_exact })
+                rewrite(PathChange::Regex { pattern, replacement, whole: false })
             }
-            Options::RedirectScheme(spec) => Ok(redirect_scheme(spec, is_exact)?),
+            Options::RedirectScheme(spec) => Ok(redirect_scheme(spec)?),
             Options::RedirectRegex(spec) => {
                 let (url, location) =
                     (self.pattern(spec.regex)?, required("replacement", spec.replacement)?.to_owned());
@@ -159,13 +155,13 @@ impl Step<'_, '_> {
                 Ok(vec![Filter::DenyEscapes(all.iter().filter(|it| !it.0).map(|it| it.1).collect())])
             }
             Options::BasicAuth(spec) => self.basic_auth(spec),
-            Options::ForwardAuth(spec) => self.forward_auth(spec, is_exact),
+            Options::ForwardAuth(spec) => self.forward_auth(spec),
             Options::Headers(spec) => {
-                let is_version_3 = is_exact && self.builder.objects.get(Kind::Middleware, self.name).is_some();
+                let is_version_3 = self.builder.objects.get(Kind::Middleware, self.name).is_some();
                 Ok(headers::translate(self.builder, spec, is_version_3, &mut self.skipped)?)
             }
             Options::PassCertificates(spec) => Ok(spec.pem.then_some(Filter::PassCertificates).into_iter().collect()),
-            Options::Buffering(spec) => Ok(bodies::buffering(spec, is_exact)),
+            Options::Buffering(spec) => Ok(bodies::buffering(spec)),
             Options::Compress(spec) => Ok(vec![bodies::compress(spec, &mut self.skipped)?]),
             Options::Errors(spec) => self.errors(spec),
             Options::RateLimit(spec) => Ok(count_by(spec.criterion.as_ref())?
@@ -179,13 +175,12 @@ impl Step<'_, '_> {
                 let limit = Filter::ConcurrencyLimit { requests, per_client: source.is_some(), status };
                 Ok(source.into_iter().chain([limit]).collect())
             }
-            Options::Retry(spec) if is_exact && spec.attempts.0 == 0 => Err("attempts must be at least 1".into()),
+            Options::Retry(spec) if spec.attempts.0 == 0 => Err("attempts must be at least 1".into()),
             Options::Retry(spec) => {
                 let attempts = spec.attempts.count().saturating_sub(1).min(RETRIES_MAX);
                 self.settings.retry = Some(Retry { attempts, codes: Vec::new(), backoff: spec.initial_interval.0 });
                 Ok(Vec::new())
             }
-            Options::Withheld => Ok(Vec::new()),
             Options::Chain(_) | Options::Harmless | Options::Unknown => {
                 Err("this type may restrict access and is not supported".into())
             }
@@ -194,20 +189,12 @@ impl Step<'_, '_> {
 
     /// A field that is not known to be harmless is an error, because it may be a restriction or a misspelt one.
     fn skip_unknown(&mut self, middleware: &Middleware<'_>) -> Result<(), Message> {
-        let is_exact = crate::traefik_kinds::are_enabled(self.builder.objects);
         let fields = middleware.unknown.iter().filter(|(_, value)| !is_unset(value)).map(|(field, _)| *field);
-        for field in fields.chain(matches!(middleware.options, Options::Withheld).then_some(middleware.kind)) {
-            if !is_exact && (WITHHELD_HARMLESS_FIELDS.contains(&field) || upgraded::withholds(field)) {
-                let message = upgraded::needs(field, WiderDefault::TraefikKinds);
-                if !upgraded::ignores(field) {
-                    return Err(message.into());
-                }
-                self.findings.add("IgnoredMiddleware", format!("Middleware {}: {message}", self.name));
-            } else if is_harmless(field) {
-                self.skipped.push(field.to_owned());
-            } else {
+        for field in fields {
+            if !is_harmless(field) {
                 return Err(format!("{field:.100} may restrict access and is not supported").into());
             }
+            self.skipped.push(field.to_owned());
         }
         Ok(())
     }
@@ -243,7 +230,7 @@ impl Step<'_, '_> {
         })])
     }
 
-    fn forward_auth(&mut self, spec: &options::ForwardAuth<'_>, is_exact: bool) -> Result<Vec<Filter>, Message> {
+    fn forward_auth(&mut self, spec: &options::ForwardAuth<'_>) -> Result<Vec<Filter>, Message> {
         let mut trust = self.trust(&spec.tls)?;
         trust.is_unverified = spec.tls.insecure_skip_verify
             && spec.address.starts_with("https:")
@@ -261,14 +248,13 @@ impl Step<'_, '_> {
         auth.options = AuthOptions {
             exempt: Box::default(),
             set: Vec::new(),
-            is_exact,
-            keeps_forwarded: is_exact && spec.trust_forward_header,
+            keeps_forwarded: spec.trust_forward_header,
             body_limit: spec.forward_body.then(|| spec.max_body.0.unwrap_or(u64::MAX).min(FORWARDED_BODY_MAX)),
             response_limit: spec.max_response.0,
             response_pattern: pattern.map(|text| self.builder.pattern(text)).transpose()?,
             cookies: owned(&spec.cookies),
             sign_in: (!spec.sign_in.is_empty()).then(|| spec.sign_in.to_owned()),
-            resolves_location: is_exact && !spec.preserve_location,
+            resolves_location: !spec.preserve_location,
         };
         if spec.preserve_request_method {
             auth.method = None;
@@ -287,16 +273,14 @@ impl Step<'_, '_> {
     }
 }
 
-fn redirect_scheme(spec: &options::RedirectScheme<'_>, is_exact: bool) -> Result<Vec<Filter>, String> {
+fn redirect_scheme(spec: &options::RedirectScheme<'_>) -> Result<Vec<Filter>, String> {
     if !matches!(required("scheme", spec.scheme)?, "http" | "https") {
         return Err("scheme must be http or https".to_owned());
     }
     let port = Some(spec.port.0).filter(|port| *port != 0);
-    let redirect = match scheme_redirect(spec.scheme, port, redirect_status(spec.permanent)) {
-        Filter::Redirect(to) if is_exact => Filter::RedirectScheme(Redirect { only_other_scheme: false, ..to }),
-        other => other,
-    };
-    Ok(vec![Filter::PreserveMethod, redirect])
+    let (status, scheme) = (redirect_status(spec.permanent), Some(spec.scheme.to_owned()));
+    let redirect = Redirect { status, only_other_scheme: false, scheme, host: None, port, path: None };
+    Ok(vec![Filter::PreserveMethod, Filter::RedirectScheme(redirect)])
 }
 
 fn allow_list(spec: &options::IpAllowList<'_>) -> Result<Filter, String> {

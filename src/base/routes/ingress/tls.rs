@@ -8,7 +8,7 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, ServerName};
 use serde_json::{Value, json};
 
-use super::annotations::{Findings, TRAEFIK, boolean, is_off};
+use super::annotations::{Findings, TRAEFIK, boolean};
 use super::spec::{Ingress, TlsEntry};
 use crate::builder::{Builder, Listener};
 use crate::incremental::inputs::Input;
@@ -30,26 +30,23 @@ pub(super) fn section(objects: &Objects, ingress: &Ingress<'_>) -> Value {
     let domains =
         all.filter(|(key, _)| key.strip_prefix(TRAEFIK).is_some_and(|it| it.starts_with("router.tls.domains")));
     let domains: Vec<Value> = domains.map(|(_, names)| json!({"main": names})).collect();
-    let (resolver, options) =
-        (read(".certresolver").to_ascii_lowercase(), option(objects, ingress).unwrap_or_default());
+    let (resolver, options) = (read(".certresolver").to_ascii_lowercase(), option(ingress).unwrap_or_default());
     if resolver.is_empty() && options.is_empty() && domains.is_empty() && boolean(read("")) != Some(true) {
         // The defaults of Traefik's entry points are not those of ingress-nginx.
         return if class == "nginx" { json!({}) } else { Value::Null };
     }
-    let has_domains = !domains.is_empty() && crate::traefik_kinds::are_enabled(objects);
-    let resolver = Some(resolver).filter(|name| has_domains || objects.cluster().resolvers.contains(name));
+    let resolver = Some(resolver).filter(|name| !domains.is_empty() || objects.cluster().resolvers.contains(name));
     json!({"certResolver": resolver, "domains": domains, "options": {"name": options}})
 }
 
-/// The TLSOption that it names. Without Traefik's kinds, a value such as `none` names none, as in earlier releases.
-pub(super) fn option<'a>(objects: &Objects, ingress: &'a Value) -> Option<&'a str> {
-    let name = annotation(ingress, OPTIONS)?.trim();
-    (!name.is_empty() && (!is_off(name) || crate::traefik_kinds::are_enabled(objects))).then_some(name)
+/// The TLSOption that it names.
+pub(super) fn option(ingress: &Value) -> Option<&str> {
+    annotation(ingress, OPTIONS).map(str::trim).filter(|name| !name.is_empty())
 }
 
 /// Whether it names a usable TLSOption. An unusable one closes the Ingress on the ports without TLS too.
 pub(super) fn has_option(objects: &Objects, ingress: &Ingress<'_>, findings: &mut Findings) -> bool {
-    option(objects, ingress.object).is_some_and(|name| {
+    option(ingress.object).is_some_and(|name| {
         let checked = tls::check_option(objects, ingress.namespace(), name);
         findings.required(checked.map_err(|error| format!("annotation {OPTIONS}: {error}"))).is_some()
     })

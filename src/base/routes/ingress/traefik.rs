@@ -18,19 +18,13 @@ pub(super) fn names_entry_points(ingress: &Value) -> bool {
 }
 
 /// Reads the annotations of a router. `middleware` resolves `router.middlewares`, and `entry` reads the entry points.
-pub(super) fn read(
-    objects: &crate::Objects,
-    annotations: &mut Annotations<'_>,
-    settings: &mut Settings,
-    findings: &mut Findings,
-) {
+pub(super) fn read(annotations: &mut Annotations<'_>, settings: &mut Settings, findings: &mut Findings) {
     annotations.take(TRAEFIK, "router.middlewares");
     annotations.take(TRAEFIK, "router.entrypoints");
     annotations.take(TRAEFIK, "router.entryPoints");
     // `tls::section` reads them.
     let has_resolver = annotations.take(TRAEFIK, "router.tls.certresolver").is_some();
-    let has_domains =
-        crate::traefik_kinds::are_enabled(objects) && annotations.take_all(&format!("{TRAEFIK}router.tls.domains"));
+    let has_domains = annotations.take_all(&format!("{TRAEFIK}router.tls.domains"));
     annotations.take(TRAEFIK, "router.tls.options");
     settings.skip_http |=
         findings.required(annotations.flag(TRAEFIK, "router.tls")).flatten().unwrap_or(has_resolver || has_domains);

@@ -168,7 +168,7 @@ pub(super) fn read(
     Ok((trust, reuse))
 }
 
-/// Whether the cluster lets `what` go unverified. An existing one reports how to allow it.
+/// Whether the cluster lets `what` go unverified. Otherwise it reports how to allow it.
 pub(super) fn may_skip_verification(objects: &Objects, what: &str, findings: &mut Findings) -> bool {
     let is_on = objects.cluster().is_on(WiderDefault::UnverifiedBackends);
     if !is_on {
@@ -220,8 +220,6 @@ pub(super) fn assemble(
     findings: &mut Findings,
 ) -> Backend {
     let external = port.external_name.map(|host| host.trim_end_matches('.'));
-    let own_name = external.map_or_else(|| format!("{}.{}.svc", service.name, service.namespace), str::to_owned);
-    let by_address = external.is_none() && traefik_kinds::are_enabled(objects);
     let tls = trust.map(|mut trust| {
         let has_no_ca = trust.roots.is_none() && trust.server_name.is_none() && external.is_none();
         if trust.is_unverified {
@@ -239,12 +237,11 @@ pub(super) fn assemble(
                 ),
             );
         }
-        Arc::new(trust.into_tls(if by_address { "" } else { &own_name }))
+        Arc::new(trust.into_tls(external.unwrap_or_default()))
     });
-    let host = match traefik_kinds::are_enabled(objects) {
-        _ if by_address => Some(http::HeaderValue::from_static("")),
-        true => host_header(&format!("{own_name}:{}", port.number)),
-        false => host_header(&own_name),
+    let host = match external {
+        Some(name) => host_header(&format!("{name}:{}", port.number)),
+        None => Some(http::HeaderValue::from_static("")),
     };
     let filters = host.filter(|_| !pass_host).map(Filter::RewriteHost).into_iter().collect();
     Backend { weight: 1, label: None, target: Some(port.target), protocol, reuse: Reuse::Shared, tls, filters }

@@ -51,7 +51,7 @@ use coracle_apimachinery::taint::UNREACHABLE;
 use coracle_controller_runtime::{EventType, Events, Term};
 use coracle_scheduler::rehearsal::{Departure, Rehearsal};
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::{Namespace, Node};
+use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -83,9 +83,9 @@ const REASON: &str = "Failover";
 /// After how long pods without state leave a dead machine. `setting` is `--failover-after` in seconds, and 0 for `never`.
 pub fn delay(setting: Option<u32>, monitor: NodeMonitor, system: Option<&Object>) -> Option<Duration> {
     let by_default = || {
-        let annotations = system?.decode::<Namespace>().ok()?.metadata.annotations;
+        let system = system?.decode::<serde_json::Value>().ok()?;
         // A longer grace period shows that nodes are expected to be away.
-        let is_on = WiderDefault::Failover.is_on(annotations.as_ref()) && monitor.grace <= NodeMonitor::default().grace;
+        let is_on = WiderDefault::Failover.is_on_in(&system) && monitor.grace <= NodeMonitor::default().grace;
         is_on.then_some(DEFAULT_SECONDS)
     };
     setting.or_else(by_default).filter(|seconds| *seconds > 0).map(|seconds| Duration::from_secs(seconds.into()))

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_apimachinery::client::{Key, Object, PatchKind};
-use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::quantity;
 use coracle_apimachinery::volume::backup_source;
 use coracle_controller_runtime::{EventType, Next, ReconcileError};
@@ -18,7 +17,7 @@ use serde_json::json;
 
 use super::clone::Source;
 use super::config::{Config, entry};
-use super::placement::{Site, config_data, is_configurable};
+use super::placement::{Site, config_data};
 use super::volume::{is_ours, refusal, requested_size, volume_for, volume_name};
 use super::{NAME, Provisioner, cause, script};
 use crate::binding::{SELECTED_NODE, class_of};
@@ -85,18 +84,10 @@ impl Provisioner {
             let message = format!("failed to provision volume with StorageClass {:?}: {why}", class_of(&claim));
             report(EventType::Warning, "ProvisioningFailed", message);
         };
-        let mut data = config_data(&self.api).await.inspect_err(|error| failed(&cause(error)))?;
-        if !data.is_empty() && !is_configurable(&self.api, &class) {
-            let message = format!("local-path-config has no effect until: {}", WiderDefault::LocalPathConfig.remedy());
-            warnings.push(("ConfigIgnored", message));
-            data.clear();
-        }
+        let data = config_data(&self.api).await.inspect_err(|error| failed(&cause(error)))?;
         let warn = |warnings: &mut Vec<_>| {
             warnings.drain(..).for_each(|(reason, message)| report(EventType::Warning, reason, message))
         };
-        if !is_polled {
-            warn(&mut warnings);
-        }
         let config = Config::parse(&data, class_of(&claim)).inspect_err(|error| failed(&error.to_string()))?;
         let any = config.is_shared().then(|| self.ready_node("")).transpose()?;
         let source = match self.source_of(&claim) {

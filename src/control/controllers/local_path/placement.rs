@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use coracle_apimachinery::client::error::optional;
-use coracle_apimachinery::client::resource::{CONFIG_MAPS, NAMESPACES};
+use coracle_apimachinery::client::resource::CONFIG_MAPS;
 use coracle_apimachinery::client::{Api, Key};
-use coracle_apimachinery::defaults::{self, WiderDefault};
 use coracle_controller_runtime::ReconcileError;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -57,7 +56,7 @@ impl Site {
         class: &StorageClass,
         node: &str,
     ) -> Result<Self, ReconcileError> {
-        let data = if is_configurable(api, class) { config_data(api).await? } else { BTreeMap::new() };
+        let data = config_data(api).await?;
         let config = Config::parse(&data, class_of(claim))?;
         if let Some(why) = refusal(claim, config.is_shared()) {
             return Err(ReconcileError::NotYet(why));
@@ -137,11 +136,4 @@ pub fn adoption(
 pub(super) async fn config_data(api: &Api) -> Result<BTreeMap<String, String>, ReconcileError> {
     let map: Option<ConfigMap> = optional(api.get(&CONFIG_MAPS, &Key::new("kube-system", "local-path-config")).await)?;
     Ok(map.and_then(|map| map.data).unwrap_or_default())
-}
-
-/// An upgrade must neither move nor refuse the new volumes of a class that worked: one without parameters.
-pub(super) fn is_configurable(api: &Api, class: &StorageClass) -> bool {
-    let namespace = api.informers().of(&NAMESPACES).get(&Key::new("", defaults::NAMESPACE));
-    let namespace: Value = namespace.and_then(|object| object.decode().ok()).unwrap_or_default();
-    class.parameters.as_ref().is_some_and(|all| !all.is_empty()) || WiderDefault::LocalPathConfig.is_on_in(&namespace)
 }

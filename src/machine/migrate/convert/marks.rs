@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use coracle_apimachinery::client::PatchKind;
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::CONFIG_MAPS;
-use coracle_apimachinery::defaults::{NAMESPACE, NAMESPACE_PATH, WiderDefault};
+use coracle_apimachinery::defaults::{self, NAMESPACE, NAMESPACE_PATH, WiderDefault};
 use coracle_apimachinery::{json, migration};
 use coracle_controllers::local_path;
 use coracle_storage::object::meta;
@@ -40,7 +40,7 @@ impl Marks {
             "namespaces" if subject.name() == NAMESPACE => {
                 subject.annotate(migration::FROM, &self.version);
                 // All but the failover are behaviours of k3s.
-                WiderDefault::ALL.iter().for_each(|default| subject.annotate(default.annotation(), "true"));
+                defaults::of_new_cluster().for_each(|key| subject.annotate(key, "true"));
                 if self.nodes.len() > 1 && WiderDefault::Failover.is_on_in(subject.object) {
                     let key = WiderDefault::Failover.annotation();
                     let text = "leave a dead machine after 15 s instead of six minutes";

@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use coracle_apimachinery::client::resource::SECRETS;
-use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
+use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::helm::{CHARTS, CONFIGS};
 use coracle_apimachinery::json::{items, text, text_at};
 use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
@@ -193,8 +193,7 @@ async fn obstacle(source: &Source) -> Result<Option<String>, SourceError> {
     for entry in items(&config["spec"]["valuesSecrets"]) {
         secrets.extend(source.get(&SECRETS.object(NAMESPACE, text(entry, "name"))).await?);
     }
-    let system = json!({"metadata": {"annotations": {WiderDefault::TraefikChart.annotation(): "true"}}});
-    let settings = coracle_ingress_state::settings_of(system, config, secrets, false).unwrap_or_default();
+    let settings = coracle_ingress_state::settings_of(Value::Null, config, secrets, false).unwrap_or_default();
     if !text_at(&settings, "/spec/resolvers").is_empty() {
         return Ok(Some("the built-in proxy would have to request all certificates of acme.json again".to_owned()));
     }

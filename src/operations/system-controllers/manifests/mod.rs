@@ -23,7 +23,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use coracle_apimachinery::client::{Backoff, Client, Target};
-use coracle_apimachinery::defaults::{NAMESPACE_PATH, WiderDefault};
 use coracle_apimachinery::names;
 use coracle_apimachinery::redact::{mark, mark_key};
 use coracle_apiserver::{ApiServer, client};
@@ -283,7 +282,7 @@ impl Manifests {
         let mut errors = Vec::new();
         for ((line, mut object), place) in objects.into_iter().zip(places) {
             let place = match place {
-                Ok(place) => self.drop_unknown_fields(&place, &mut object, ignored).await.map(|()| place),
+                Ok(place) => self.drop_unknown_fields(&place, &mut object, ignored).map(|()| place),
                 failed => failed,
             };
             let error = match place {
@@ -323,8 +322,8 @@ impl Manifests {
         Some(object["metadata"]["resourceVersion"].clone())
     }
 
-    /// As k3s, unless the field is a slip. In an upgraded cluster that would create objects that were refused so far.
-    async fn drop_unknown_fields(
+    /// As k3s, unless the field is a slip.
+    fn drop_unknown_fields(
         &self,
         place: &ObjectRef,
         object: &mut Value,
@@ -334,12 +333,6 @@ impl Manifests {
         if let Some(slip) = slip {
             anyhow::bail!("{place}: {slip}");
         }
-        let (default, system) = (WiderDefault::ManifestFields, objects::get(&self.client, NAMESPACE_PATH).await?);
-        anyhow::ensure!(
-            default.is_on_in(&system.unwrap_or_default()),
-            "{place}: {fields}: field not declared in schema (to ignore such fields: {})",
-            default.remedy()
-        );
         ignored.extend((ignored.len() < MAX_ERRORS).then(|| format!("{place}: ignoring {fields}")));
         Ok(())
     }

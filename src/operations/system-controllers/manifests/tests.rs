@@ -152,13 +152,8 @@ fn a_file_that_only_a_follower_has_is_a_finding() {
 }
 
 #[tokio::test]
-async fn unknown_fields_are_dropped_with_a_finding_unless_the_cluster_was_upgraded() {
+async fn unknown_fields_are_dropped_with_a_finding() {
     let mut folder = Folder::new().await;
-    folder.write("a.yaml", map("typo") + "comment: {a: b}\n");
-    assert!(folder.step().await[0].contains("manifest-fields=true"));
-    assert_eq!(folder.data("typo").await, Value::Null);
-    let on = json!({"metadata": {"annotations": {WiderDefault::ManifestFields.annotation(): "true"}}});
-    folder.api.send("PATCH", NAMESPACE_PATH, &[("content-type", "application/merge-patch+json")], on).await;
     let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p}, spec: {containers: [{name: c, image: i, flavour: 1}]}}";
     folder.write("a.yaml", map("typo") + "comment: {a: b}\n---\n" + pod);
     assert!(folder.step().await[0].contains("applied without its unknown fields"));

@@ -11,7 +11,6 @@ use coracle_auth::pki::LiveKeys;
 use coracle_common::findings::{Code, Finding};
 use coracle_common::link::NodeLink;
 use coracle_kubelet::AgentConfig;
-use coracle_network::scrapers::Consent;
 use coracle_tasks::Task;
 use serde_json::Value;
 use tokio::net::TcpListener;
@@ -21,13 +20,13 @@ use super::port::Port;
 use super::{Component, SERVICE_PROXY_PORT};
 use crate::NodeSettings;
 
-/// Between attempts to bind, and between reads of the consent where no node watches it.
+/// Between attempts to bind, and between reads of the switch where no node watches it.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Where the ports accept any client.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Addresses {
-    /// `--metrics-bind-address`. The others stand for settings of k3s that earlier releases ignored, so they need [`Consent`].
+    /// `--metrics-bind-address`. The others stand for settings of k3s and need the switch `kubelet-port`.
     pub all: Option<IpAddr>,
     pub kubelet: Option<IpAddr>,
     pub controller_manager: Option<IpAddr>,
@@ -50,8 +49,6 @@ pub fn service_proxy_address(text: &str) -> Result<SocketAddr, &'static str> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Opening {
     Closed,
-    /// Closed for lack of consent, although something needs it.
-    Withheld,
     /// To the cluster's pods and nodes.
     Cluster,
     Public(IpAddr),
@@ -62,26 +59,25 @@ impl Addresses {
         self.all.filter(|_| !component.is_anonymous())
     }
 
-    /// `is_scraped`: an object of the cluster names the kubelet's port.
-    fn opening(&self, component: &Component, consent: Consent, is_scraped: bool) -> Opening {
+    /// `is_allowed` is the switch `kubelet-port`.
+    fn opening(&self, component: &Component, is_allowed: bool) -> Opening {
         let others = self.scheduler.or(self.controller_manager).filter(|ip| !ip.is_loopback());
-        let (own, is_wanted) = match component {
-            Component::Dns if consent == Consent::Given => return Opening::Cluster,
+        let own = match component {
+            Component::Dns if is_allowed => return Opening::Cluster,
             Component::Dns => return Opening::Closed,
-            Component::Kubelet { .. } => (self.kubelet.or(others), is_scraped),
-            Component::ControllerManager => (self.controller_manager, false),
-            Component::Scheduler => (self.scheduler, false),
-            Component::ServiceProxy { .. } => (self.service_proxy.map(|address| address.ip()), false),
+            Component::Kubelet { .. } => self.kubelet.or(others),
+            Component::ControllerManager => self.controller_manager,
+            Component::Scheduler => self.scheduler,
+            Component::ServiceProxy { .. } => self.service_proxy.map(|address| address.ip()),
             Component::Store(member) => {
                 let is_ipv6 = member.address().is_some_and(|ip| ip.is_ipv6());
                 let any: IpAddr = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-                (self.has_store.then_some(any), false)
+                self.has_store.then_some(any)
             }
         };
-        match (self.shared(component), own, consent) {
-            (Some(ip), ..) | (_, Some(ip), Consent::Given) => Opening::Public(ip),
-            (.., Consent::Given) if matches!(component, Component::Kubelet { .. }) => Opening::Cluster,
-            (.., Consent::Missing) if is_wanted || own.is_some_and(|ip| !ip.is_loopback()) => Opening::Withheld,
+        match (self.shared(component), own, is_allowed) {
+            (Some(ip), ..) | (_, Some(ip), true) => Opening::Public(ip),
+            (.., true) if matches!(component, Component::Kubelet { .. }) => Opening::Cluster,
             _ => Opening::Closed,
         }
     }
@@ -109,14 +105,14 @@ pub fn start_node(
 impl Port {
     /// Opens and closes the port as needed, until `shutdown`.
     pub fn start(self, shutdown: &CancellationToken) {
-        if self.addresses.opening(&self.component, Consent::Given, false) != Opening::Closed {
+        if self.addresses.opening(&self.component, true) != Opening::Closed {
             let task = Task::MetricsPort.until(shutdown).about(&self.component.port().to_string());
             coracle_tasks::spawn(task.run(Arc::new(self), Port::keep));
         }
     }
 
     async fn keep(self: Arc<Self>) {
-        let mut opening = self.addresses.opening(&self.component, Consent::Refused, false);
+        let mut opening = self.addresses.opening(&self.component, false);
         loop {
             let (served, changed) = (self.listen(opening), Box::pin(self.changed(opening)));
             tokio::select! {
@@ -130,7 +126,7 @@ impl Port {
         if let Some(node) = &self.node {
             let (mut scrapers, mut next) = (node.scrapers.wait().await.clone(), current);
             let changed = scrapers.wait_for(|scrapers| {
-                next = self.addresses.opening(&self.component, scrapers.consent, scrapers.service.is_some());
+                next = self.addresses.opening(&self.component, scrapers.are_allowed);
                 next != current
             });
             let has_changed = changed.await.is_ok();
@@ -138,8 +134,7 @@ impl Port {
         }
         while self.addresses.shared(&self.component).is_none() {
             if let Ok(namespace) = self.api.get::<Value>("/api/v1/namespaces/kube-system").await {
-                let next =
-                    self.addresses.opening(&self.component, Consent::of(WiderDefault::KubeletPort, &namespace), false);
+                let next = self.addresses.opening(&self.component, WiderDefault::KubeletPort.is_on_in(&namespace));
                 if next != current {
                     return next;
                 }
@@ -153,10 +148,8 @@ impl Port {
     async fn listen(self: &Arc<Self>, opening: Opening) {
         let port = self.component.port();
         let ip = match opening {
-            Opening::Closed | Opening::Withheld => {
-                let what = format!("the metrics port {port} is closed, although a setting or a Service needs it");
-                let remedy = format!("{}, or =false to keep it closed", WiderDefault::KubeletPort.remedy());
-                self.report(false, (opening == Opening::Withheld).then(|| Finding::new(what, remedy)));
+            Opening::Closed => {
+                self.report(false, None);
                 return pending().await;
             }
             // To k3s, 0.0.0.0 means both families.
@@ -196,39 +189,37 @@ impl Port {
 
 #[cfg(test)]
 mod tests {
-    use super::Opening::{Closed, Cluster, Public, Withheld};
+    use super::Opening::{Closed, Cluster, Public};
     use super::*;
 
     #[test]
-    fn an_anonymous_port_needs_its_own_setting_and_consent() {
+    fn an_anonymous_port_needs_its_own_setting_and_the_switch() {
         let (proxy, none) = (Component::ServiceProxy { port: 1 }, Addresses::default());
         let address = service_proxy_address("192.0.2.1").unwrap();
         assert_eq!((address.port(), service_proxy_address("[::]:9").unwrap().port()), (10249, 9));
         assert!(service_proxy_address("all").is_err());
         let all = Addresses { all: Some(Ipv4Addr::UNSPECIFIED.into()), ..none };
         let both = Addresses { service_proxy: Some(address), ..all };
-        assert_eq!(all.opening(&proxy, Consent::Given, true), Closed);
-        assert_eq!(both.opening(&proxy, Consent::Missing, false), Withheld);
-        assert_eq!(both.opening(&proxy, Consent::Given, false), Public(address.ip()));
+        assert_eq!(all.opening(&proxy, true), Closed);
+        assert_eq!(both.opening(&proxy, false), Closed);
+        assert_eq!(both.opening(&proxy, true), Public(address.ip()));
     }
 
     #[test]
-    fn without_consent_only_the_own_flag_opens_a_port() {
+    fn without_the_switch_only_the_own_flag_opens_a_port() {
         let (ip, none) = (IpAddr::from([192, 0, 2, 1]), Addresses::default());
         let (k3s, own) = (Addresses { scheduler: Some(ip), ..none }, Addresses { all: Some(ip), ..none });
         let kubelet = Component::Kubelet { node: String::new(), link: coracle_common::link::node_link().0 };
         let components = [kubelet, Component::Dns, Component::Scheduler, Component::ControllerManager];
-        for (addresses, consent, expected) in [
-            (none, Consent::Given, [Cluster, Cluster, Closed, Closed]),
-            (none, Consent::Missing, [Closed; 4]),
-            (k3s, Consent::Given, [Public(ip), Cluster, Public(ip), Closed]),
-            (k3s, Consent::Missing, [Withheld, Closed, Withheld, Closed]),
-            (Addresses { kubelet: Some(ip), ..none }, Consent::Missing, [Withheld, Closed, Closed, Closed]),
-            (Addresses { kubelet: Some(Ipv4Addr::LOCALHOST.into()), ..none }, Consent::Missing, [Closed; 4]),
-            (k3s, Consent::Refused, [Closed; 4]),
-            (own, Consent::Missing, [Public(ip), Closed, Public(ip), Public(ip)]),
+        for (addresses, is_allowed, expected) in [
+            (none, true, [Cluster, Cluster, Closed, Closed]),
+            (none, false, [Closed; 4]),
+            (k3s, true, [Public(ip), Cluster, Public(ip), Closed]),
+            (Addresses { kubelet: Some(ip), ..none }, false, [Closed, Closed, Closed, Closed]),
+            (k3s, false, [Closed; 4]),
+            (own, false, [Public(ip), Closed, Public(ip), Public(ip)]),
         ] {
-            assert_eq!(components.each_ref().map(|one| addresses.opening(one, consent, false)), expected);
+            assert_eq!(components.each_ref().map(|one| addresses.opening(one, is_allowed)), expected);
         }
     }
 }

@@ -18,7 +18,7 @@ use coracle_http::listener::Connections;
 use coracle_http::places::{ConnectionLimits, ConnectionSlot, Rank};
 use coracle_http::server::{self, Service, respond};
 use coracle_kubelet::metrics::Ports;
-use coracle_network::scrapers::{Consent, Scrapers};
+use coracle_network::scrapers::Scrapers;
 use futures::FutureExt;
 use http::{Method, Request, Response, StatusCode};
 use ipnet::IpNet;
@@ -86,7 +86,7 @@ impl Port {
     }
 
     fn is_wide(&self) -> bool {
-        self.scrapers(|scrapers| scrapers.consent == Consent::Given)
+        self.scrapers(|scrapers| scrapers.are_allowed)
     }
 
     pub(super) async fn serve(self: &Arc<Self>, socket: &TcpListener, is_public: bool) {

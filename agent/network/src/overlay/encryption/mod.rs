@@ -6,14 +6,13 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use coracle_apimachinery::defaults::WiderDefault;
+use coracle_apimachinery::defaults::RelayMode;
 use coracle_common::overlay::OverlayBackend;
 use coracle_common::overlay::scope::Scope;
 use serde_json::Value;
 
 use super::plan::{Own, Underlay};
 use crate::nodes::Node;
-use crate::scrapers::Consent;
 
 /// The entry of `status.declaredFeatures` by which a node states that it follows this module. Unlike an annotation, it does not
 /// outlast a rollback.
@@ -25,14 +24,14 @@ pub struct Policy {
     /// The pairs that need encryption.
     pub scope: Scope,
     /// The switch for the relay.
-    pub relay: Consent,
+    pub relay: RelayMode,
 }
 
 impl Policy {
     /// Reads the Namespace `kube-system`. An unknown scope counts as the default, and `coracle status` reports it.
     #[must_use]
     pub fn of(namespace: &Value) -> Self {
-        Self { scope: Scope::of(namespace).unwrap_or_default(), relay: Consent::of(WiderDefault::Relay, namespace) }
+        Self { scope: Scope::of(namespace).unwrap_or_default(), relay: RelayMode::of(namespace) }
     }
 }
 
@@ -82,12 +81,14 @@ pub fn protection(own: &Own, nodes: &BTreeMap<String, Node>, peer: &Node) -> Pro
     let may_have_wireguard = own.has_wireguard && !peer.lacks_wireguard;
     match own.policy.relay {
         // A node of an earlier release follows to the relay only while the switch is on.
-        Consent::Missing | Consent::Refused if !peer.encrypts => Protection::Missing,
-        Consent::Given | Consent::Missing if may_have_wireguard && peer.public_key.is_some() => Protection::Wireguard,
-        Consent::Given | Consent::Missing => Protection::Relay,
+        RelayMode::EncryptionOnly | RelayMode::Off if !peer.encrypts => Protection::Missing,
+        RelayMode::On | RelayMode::EncryptionOnly if may_have_wireguard && peer.public_key.is_some() => {
+            Protection::Wireguard
+        }
+        RelayMode::On | RelayMode::EncryptionOnly => Protection::Relay,
         // A key that has not arrived yet is no reason to send in clear.
-        Consent::Refused if may_have_wireguard => Protection::Wireguard,
-        Consent::Refused => Protection::Missing,
+        RelayMode::Off if may_have_wireguard => Protection::Wireguard,
+        RelayMode::Off => Protection::Missing,
     }
 }
 

@@ -17,7 +17,7 @@ fn vxlan() -> PeerRoute {
 }
 
 /// Two current nodes with WireGuard.
-fn pair(ours: &[&str], theirs: &[&str], relay: Consent) -> (Own, BTreeMap<String, Node>) {
+fn pair(ours: &[&str], theirs: &[&str], relay: RelayMode) -> (Own, BTreeMap<String, Node>) {
     let mut nodes = nodes(&[("a", ours, &["10.42.0.0/24"]), ("b", theirs, &["10.42.1.0/24"])]);
     let peer = nodes.get_mut("b").unwrap();
     peer.encrypts = true;
@@ -26,7 +26,7 @@ fn pair(ours: &[&str], theirs: &[&str], relay: Consent) -> (Own, BTreeMap<String
     (Own { policy, has_wireguard: true, ..own(OverlayBackend::Vxlan, ours) }, nodes)
 }
 
-fn public_pair(relay: Consent) -> (Own, BTreeMap<String, Node>) {
+fn public_pair(relay: RelayMode) -> (Own, BTreeMap<String, Node>) {
     pair(&["198.51.100.1"], &["203.0.113.1"], relay)
 }
 
@@ -58,12 +58,12 @@ fn an_unknown_scope_is_an_error_and_counts_as_the_default() {
     assert_eq!(Scope::of(&namespace("all")), Ok(Scope::All));
     assert_eq!(Scope::of(&namespace("none")), Ok(Scope::None));
     assert_eq!(Scope::of(&namespace("no")).unwrap_err().to_string(), r#"expected public, all or none, but found "no""#);
-    assert_eq!(Policy::of(&namespace("no")), Policy { scope: Scope::Public, relay: Consent::Missing });
+    assert_eq!(Policy::of(&namespace("no")), Policy { scope: Scope::Public, relay: RelayMode::EncryptionOnly });
 }
 
 #[test]
 fn every_address_that_would_carry_a_range_counts() {
-    let (own, mut nodes) = pair(&["10.0.0.1", "2001:db8:1::1"], &["10.0.1.1", "2001:db8:2::1"], Consent::Given);
+    let (own, mut nodes) = pair(&["10.0.0.1", "2001:db8:1::1"], &["10.0.1.1", "2001:db8:2::1"], RelayMode::On);
     assert!(!is_needed(&own, &nodes, &nodes["b"]));
     nodes.get_mut("b").unwrap().pod_cidrs.push(net("fd42:0:0:1::/64"));
     assert!(is_needed(&own, &nodes, &nodes["b"]));
@@ -71,7 +71,7 @@ fn every_address_that_would_carry_a_range_counts() {
     assert!(!is_needed(&own, &nodes, &nodes["b"]), "flannel cannot encrypt");
 
     for name in ["a", "b"] {
-        let (own, mut nodes) = pair(&["10.0.0.1"], &["10.0.1.1"], Consent::Given);
+        let (own, mut nodes) = pair(&["10.0.0.1"], &["10.0.1.1"], RelayMode::On);
         nodes.get_mut(name).unwrap().external_ips = vec![ip("203.0.113.1")];
         assert!(!is_needed(&own, &nodes, &nodes["b"]));
         nodes.get_mut(name).unwrap().internal_ips.clear();
@@ -95,7 +95,7 @@ fn a_public_pair_stays_clear_only_without_any_means() {
     .into_iter()
     .enumerate()
     {
-        let found = [Consent::Given, Consent::Missing, Consent::Refused].map(|relay| {
+        let found = [RelayMode::On, RelayMode::EncryptionOnly, RelayMode::Off].map(|relay| {
             let (own, mut nodes) = public_pair(relay);
             peer(nodes.get_mut("b").unwrap());
             protection(&Own { has_wireguard, ..own }, &nodes, &nodes["b"])
@@ -107,7 +107,7 @@ fn a_public_pair_stays_clear_only_without_any_means() {
 #[test]
 fn an_encrypted_pair_has_no_clear_path_even_without_its_links() {
     for (has_wireguard, route) in [(false, RELAY), (true, PeerRoute::Wireguard)] {
-        let (own, nodes) = pair(&["198.51.100.1"], &["198.51.100.2"], Consent::Given);
+        let (own, nodes) = pair(&["198.51.100.1"], &["198.51.100.2"], RelayMode::On);
         let own = Own { has_wireguard, segments: vec![(2, net("198.51.100.1/24"))], ..own };
         let plan = desired(&own, &nodes);
         assert_eq!(plan.ways[&range()], route);
@@ -122,7 +122,7 @@ fn an_encrypted_pair_has_no_clear_path_even_without_its_links() {
 
 #[test]
 fn a_running_pair_takes_wireguard_only_after_its_proof() {
-    for (relay, meanwhile) in [(Consent::Given, RELAY), (Consent::Missing, RELAY), (Consent::Refused, vxlan())] {
+    for (relay, meanwhile) in [(RelayMode::On, RELAY), (RelayMode::EncryptionOnly, RELAY), (RelayMode::Off, vxlan())] {
         let (mut own, nodes) = public_pair(relay);
         own.in_clear.insert((ip("10.42.1.1"), ip("203.0.113.1")));
         for _ in 0..2 {
@@ -130,8 +130,8 @@ fn a_running_pair_takes_wireguard_only_after_its_proof() {
             assert_eq!(plan.ways[&range()], meanwhile, "{relay:?}");
             own.record(&plan);
         }
-        assert_eq!(may_send_in_clear(&own, &nodes, &nodes["b"]), relay == Consent::Refused);
-        if relay == Consent::Refused {
+        assert_eq!(may_send_in_clear(&own, &nodes, &nodes["b"]), relay == RelayMode::Off);
+        if relay == RelayMode::Off {
             own.take_proof(&desired(&own, &nodes).targets[&range()]);
         } else {
             own.relayed.clear();
@@ -143,7 +143,7 @@ fn a_running_pair_takes_wireguard_only_after_its_proof() {
 
 #[test]
 fn a_private_address_behind_a_router_gets_no_pod_traffic_until_its_node_has_responded() {
-    let (mut own, mut nodes) = pair(&["192.168.1.2"], &["192.168.2.2"], Consent::Given);
+    let (mut own, mut nodes) = pair(&["192.168.1.2"], &["192.168.2.2"], RelayMode::On);
     let is_open =
         |own: &Own, nodes: &BTreeMap<String, Node>| !desired(own, nodes).links[&Underlay::V4].neighbours.is_empty();
     assert!(!is_open(&own, &nodes));

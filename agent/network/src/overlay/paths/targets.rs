@@ -127,7 +127,7 @@ mod tests {
 
         own.relayed = direct.targets.keys().copied().collect();
         assert_eq!(desired(&own, &nodes), direct, "the switch is off");
-        own.policy.relay = crate::scrapers::Consent::Given;
+        own.policy.relay = coracle_apimachinery::defaults::RelayMode::On;
         let relayed = desired(&own, &nodes);
         for range in &own.relayed {
             assert_eq!(relayed.ways[range], PeerRoute::Relay { mtu: 1450 });

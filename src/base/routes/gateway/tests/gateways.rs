@@ -132,18 +132,13 @@ fn a_gateway_with_its_own_address_is_served_only_on_private_ports() {
 }
 
 #[test]
-fn a_gateway_for_another_network_leaves_the_shared_addresses_only_in_a_new_cluster() {
+fn a_gateway_for_another_network_leaves_the_shared_addresses() {
     for (name, annotations) in [("a/internal", json!({})), ("a/b", json!({"lbipam.cilium.io/ips": "192.0.2.7"}))] {
         let mut world = World::new();
         world
             .gateway(name, json!({"infrastructure": {"annotations": annotations}, "listeners": [http("l", 80, None)]}));
-        let state = |world: &World| {
-            (world.compile().table.ports.len(), wanted_services(&world.objects, &BTreeMap::new(), None).len())
-        };
-        assert_eq!(state(&world), (1, 0));
-        assert!(format!("{:?}", world.compile().reports).contains("separate-entrances=true"));
-        world.put(Kind::Settings, "kube-system/traefik", crate::cluster::of_new_cluster(&json!({})));
-        assert_eq!(state(&world), (0, 1));
+        assert!(world.compile().table.ports.is_empty());
+        assert_eq!(wanted_services(&world.objects, &BTreeMap::new(), None).len(), 1);
     }
 }
 

@@ -64,9 +64,7 @@ impl<'a> Document<'a> {
             traefik_kinds::are_ours(objects) && cluster.crd.selects(object)
         } else {
             let named = objects.get(Kind::IngressClass, &Name::new("", class));
-            class == CLASS
-                && named.is_none_or(|it| it["spec"]["controller"] == CONTROLLER)
-                && traefik_kinds::are_enabled(objects)
+            class == CLASS && named.is_none_or(|it| it["spec"]["controller"] == CONTROLLER)
         };
         let kind = origin.kind.current();
         let is_replaced = kind != origin.kind && objects.get(kind, &origin.name).is_some();
@@ -155,7 +153,7 @@ pub(crate) fn outline(objects: &Objects, origin: &Origin) -> Option<Outline> {
         let is_named = !document.spec.entry_points.is_empty() && !is_common(entry);
         hosts.extend((takes_ports || is_named).then(|| Host::of_port(entry.port)));
     }
-    let yields = is_outpost(objects, &routes);
+    let yields = is_outpost(&routes);
     let claim = |host| {
         let (namespace, created) = (namespace.to_owned(), created(document.object).to_owned());
         Arc::new(Claim { host, namespace, created, shared_with: shared_with.clone(), is_exclusive: true, yields })
@@ -168,7 +166,7 @@ pub(crate) fn add(builder: &mut Builder<'_>) {
     let Some(document) = Document::read(builder.objects, &builder.id.origin) else { return };
     let mut routes = document.routes(builder.closure.is_none(), &mut |text| builder.pattern(text));
     let (mut hosts, mut shared) = (hosts_of(&routes), Findings::default());
-    let is_outpost = is_outpost(builder.objects, &routes);
+    let is_outpost = is_outpost(&routes);
     document.report(builder.objects, &mut shared);
     shared.closed.extend(builder.closure.map(str::to_owned).or_else(|| document.error.clone()).map(Message::from));
     hosts.retain(|host| {
@@ -219,8 +217,8 @@ fn hosts_of(routes: &[Parsed<'_>]) -> Vec<Host> {
     syntax::distinct(routes.iter().flat_map(|route| &route.hosts).cloned().collect())
 }
 
-fn is_outpost(objects: &Objects, routes: &[Parsed<'_>]) -> bool {
-    outpost::has_only(objects, routes.iter().map(|route| syntax::path_start(&route.condition)))
+fn is_outpost(routes: &[Parsed<'_>]) -> bool {
+    outpost::has_only(routes.iter().map(|route| syntax::path_start(&route.condition)))
 }
 
 fn open(builder: &mut Builder<'_>, entry: &EntryPoint, host: &Host) -> Listener {

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::*;
-use crate::filter::{PathChange, Refusal};
+use crate::filter::{Dialect, PathChange, Refusal};
 use crate::table::{Protocol, Trust};
 
-pub(super) const USERS: &str = "# staff\nann:$apr1$salt$hash\r\nbob:{SHA}hash:comment\n";
+const USERS: &str = "# staff\nann:$apr1$salt$hash\r\nbob:{SHA}hash:comment\n";
 
 fn web() -> Ingress {
     rule("h.test/=web")
@@ -21,8 +21,8 @@ fn each_class_redirects_to_https_by_its_own_default() {
         (tls().class("nginx").nginx("ssl-redirect", "false"), "web", "web"),
         (tls().class("traefik"), "web", "web"),
         (tls(), "web", "web"),
-        (tls().nginx("ssl-redirect", "true"), "308", "web"),
-        (web().nginx("force-ssl-redirect", "True"), "308", "web"),
+        (tls().class("coracle").nginx("ssl-redirect", "true"), "308", "web"),
+        (web().class("coracle").nginx("force-ssl-redirect", "True"), "308", "web"),
         (tls().traefik("router.entrypoints", "websecure"), "404", "web"),
         (tls().traefik("router.entryPoints", "web"), "web", "404"),
         (tls().traefik("router.entrypoints", "web, websecure").traefik("router.tls", "true"), "404", "web"),
@@ -59,8 +59,6 @@ fn a_protection_that_cannot_be_applied_closes_its_paths_and_no_others() {
         (admin().nginx("auth-url", "http://localhost:9/"), "local to the node"),
         (admin().nginx("auth-url", "http://$http_x_server/"), "no variable"),
         (admin().nginx("auth-url", "http://auth.test/").nginx("auth-snippet", "return 403;"), "auth-snippet"),
-        (admin().nginx("auth-url", "http://a.test/").nginx("auth-snippet", "proxy_set_header A b;"), "class-matching"),
-        (admin().nginx("rewrite-target", "https://other.test/"), "class-matching"),
         (admin().nginx("proxy-body-size", "much"), "such as 8m"),
         (admin().nginx("ssl-passthrough", "true").nginx("auth-url", "http://auth.test/"), "ssl-passthrough"),
         (admin().traefik("router.entrypoints", "internal"), "only web and websecure"),
@@ -111,12 +109,11 @@ fn client_certificates_close_the_host_unless_all_their_checks_apply() {
 }
 
 #[test]
-fn satisfy_any_widens_nothing_in_an_upgraded_cluster() {
+fn satisfy_any_makes_one_guard_of_two() {
     let either = web().nginx("allowlist-source-range", "10.0.0.0/8").nginx("auth-url", "http://auth.test/");
-    for (mut cluster, guards) in [(Cluster::default(), 2), (super::routers::new_cluster(json!({})), 1)] {
-        let served = cluster.ingress("a/web", either.clone().nginx("satisfy", "any")).compile();
+    for (mode, guards) in [("all", 2), ("any", 1)] {
+        let served = compile(either.clone().nginx("satisfy", mode));
         assert_eq!(served.route("h.test/").filters.iter().filter(|it| it.is_guard()).count(), guards);
-        assert_eq!(served.problems("a/web").contains("class-matching"), guards == 2);
     }
 }
 
@@ -144,7 +141,7 @@ fn rewrites_use_the_groups_of_the_path() {
     let ingress = empty().and("ImplementationSpecific", "h.test/app(/|$)(.*)=app").nginx("rewrite-target", "/$2x");
     let served = compile(ingress.clone());
     served.expect(&[("h.test/APP/a", "app"), ("h.test/apple", "404")]);
-    let [Filter::RewritePath(PathChange::Regex { pattern, replacement, whole: true, is_exact: false })] =
+    let [Filter::RewritePath(PathChange::Regex { pattern, replacement, whole: true })] =
         &served.route("h.test/app").filters[..]
     else {
         panic!("no rewrite");
@@ -164,7 +161,7 @@ fn rewrites_use_the_groups_of_the_path() {
     cluster.compile().expect(&[("h.test/app/Admin/users/1", "admin")]);
 
     let served = compile(rule("h.test/app=app").class("traefik").nginx("rewrite-target", "/"));
-    assert!(served.route("h.test/app").filters.is_empty());
+    assert_eq!(served.route("h.test/app").filters, [Filter::Dialect(Dialect::Traefik)]);
     served.expect_problem("a/web", &["IgnoredAnnotation", "rewrite-target"]);
     compile(rule("h.test/*=app")).expect_problem("a/web", &["LiteralPath", "use-regex"]);
     compile(rule("h.test/*=app").class("traefik")).expect_problem("a/web", &["LiteralPath", "PathRegexp"]);
@@ -202,6 +199,7 @@ fn restrictions_precede_authentication_and_apply_under_every_class() {
     let ingress = ingress.nginx("auth-snippet", "proxy_set_header X-Forwarded-Host $http_host;\n");
     let served = cluster.ingress("a/web", ingress.nginx("auth-response-headers", "Remote-User, Remote-Name")).compile();
     let [
+        Filter::Dialect(Dialect::Traefik),
         Filter::AllowSources(ranges),
         Filter::RateLimit(rate),
         Filter::BasicAuth(basic),
@@ -259,7 +257,7 @@ fn sizes_timeouts_cors_and_affinity_reach_the_route() {
 }
 
 #[test]
-fn an_existing_cluster_verifies_every_backend() {
+fn without_the_switch_every_backend_is_verified() {
     let https = || web().nginx("backend-protocol", "HTTPS");
     let served = compile(https().nginx("proxy-ssl-verify", "off"));
     assert_eq!(served.route("h.test/").backends[0].tls.as_ref().unwrap().trust, Trust::System);
@@ -307,7 +305,7 @@ fn traefik_reads_priorities_matchers_and_the_annotations_of_services() {
     served.expect_problem("a/web", &["Service web", "service.nativelb"]);
     let route = served.route("h.test/");
     assert_eq!(route.backends[0].protocol, Protocol::Http2);
-    assert_eq!(route.backends[0].filters, [Filter::RewriteHost("web.a.svc".parse().unwrap())]);
+    assert_eq!(route.backends[0].filters, [Filter::RewriteHost("".parse().unwrap())]);
     assert_eq!(route.affinity.as_ref().unwrap().attributes, "; Path=/; SameSite=Lax");
     assert!(served.route("h.test/s").backends[0].tls.is_some());
 }
@@ -334,12 +332,4 @@ fn a_mistyped_prefix_does_not_hide_an_annotation() {
 fn a_snippet_for_websocket_is_explained() {
     let served = compile(web().nginx("configuration-snippet", "proxy_set_header Upgrade $http_upgrade;"));
     served.expect_problem("a/web", &["RouteClosed", "WebSocket needs no snippet"]);
-}
-
-#[test]
-fn an_existing_cluster_gets_no_default_of_nginx() {
-    let served = compile(web().class("nginx").nginx("backend-protocol", "HTTPS"));
-    let route = served.route("h.test/");
-    assert!(route.filters.is_empty() && route.retry.is_none(), "{route:?}");
-    assert_eq!(route.backends[0].tls.as_ref().unwrap().server_name, "web.a.svc");
 }

@@ -63,16 +63,6 @@ fn a_challenge_is_also_served_with_tls() {
 }
 
 #[test]
-fn tls_annotations_neither_close_nor_open_a_path_in_an_upgraded_cluster() {
-    let mut cluster = Cluster::default();
-    cluster.ingress("a/web", rule("a.test/=web").traefik("router.tls.domains.0.main", "a.test"));
-    cluster.ingress("a/vault", rule("a.test/vault=web").traefik("router.tls.options", "default"));
-    let served = cluster.put(Kind::TlsOption, "a/default", json!({"spec": {}})).compile();
-    served.expect(&[("a.test/", "web"), ("a.test/vault", "503"), ("https://a.test/vault", "503")]);
-    served.expect_problem("a/web", &["router.tls.domains"]);
-}
-
-#[test]
 fn a_generated_certificate_is_ordered_and_becomes_the_default() {
     let generated = json!({"resolver": "le", "domain": {"main": "*.home.test"}});
     let mut cluster = cluster(json!({"tlsStore": {"default": {"defaultGeneratedCert": generated}}}));

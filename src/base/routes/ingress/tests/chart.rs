@@ -109,13 +109,14 @@ fn an_internal_class_is_served_only_on_its_own_entry_point() {
 }
 
 #[test]
-fn only_a_new_cluster_serves_ingresses_without_a_class_and_gets_a_load_balancer() {
-    for (mut cluster, outcome, kind) in
-        [(with(Value::Null), "web", "LoadBalancer"), (Cluster::default(), "404", "ClusterIP")]
-    {
+fn ingresses_without_a_class_need_their_switch_beside_another_controller() {
+    for (mut cluster, outcome) in [(with(Value::Null), "web"), (Cluster::default(), "404")] {
         cluster.put(Kind::IngressClass, "tailscale", json!({"spec": {"controller": "tailscale.com/ts-ingress"}}));
         cluster.ingress("a/web", rule("a.test/=web")).compile().expect(&[("a.test/", outcome)]);
-        assert_eq!(services::wanted(&cluster.objects, Balancer::External, &[80].into())[0]["spec"]["type"], kind);
+        assert_eq!(
+            services::wanted(&cluster.objects, Balancer::External, &[80].into())[0]["spec"]["type"],
+            "LoadBalancer"
+        );
     }
 }
 

@@ -2,7 +2,6 @@
 
 use http::StatusCode;
 
-use super::annotations::USERS;
 use super::*;
 use crate::filter::{PathChange, Refusal};
 
@@ -13,12 +12,7 @@ fn apply(cluster: &mut Cluster, references: &str) -> Served {
 }
 
 fn with_spec(spec: Value) -> Served {
-    apply(Cluster::default().put(Kind::Middleware, "a/m", json!({"spec": spec})), "a-m@kubernetescrd")
-}
-
-fn in_new_cluster(spec: Value) -> Served {
     let mut cluster = Cluster::default();
-    cluster.objects.insert(Kind::Settings, Arc::new(crate::cluster::of_new_cluster(&json!({}))));
     cluster.put(Kind::Service, "a/far", json!({"spec": {"type": "ExternalName", "externalName": "far.test"}}));
     apply(cluster.put(Kind::Middleware, "a/m", json!({"spec": spec})), "a-m@kubernetescrd")
 }
@@ -43,7 +37,7 @@ fn a_problem_names_the_innermost_object_at_fault() {
         // A user's text does not decide.
         (json!({"addPrefix": {"prefix": "/a", "Secret a/users x": 1}}), Kind::Middleware, "a/m"),
     ] {
-        assert_eq!(cause(in_new_cluster(spec.clone())), Some((kind, name.to_owned())), "{spec}");
+        assert_eq!(cause(with_spec(spec.clone())), Some((kind, name.to_owned())), "{spec}");
     }
     let named = |reference| cause(apply(&mut Cluster::default(), reference));
     assert_eq!(named("a-gone@kubernetescrd"), Some((Kind::Middleware, "a/gone".to_owned())));
@@ -56,7 +50,9 @@ fn chains_are_flattened_in_order_across_namespaces_and_api_groups() {
     let links = json!([{"name": "one"}, {"name": "two.v2", "namespace": "c"}, {"name": "a-three@kubernetescrd"}]);
     cluster.put(Kind::Middleware, "b/chain", json!({"spec": {"chain": {"middlewares": links}}}));
     cluster.put(Kind::Middleware, "b/one", prefix("/1")).put(Kind::LegacyMiddleware, "b/one", prefix("/old"));
-    cluster.put(Kind::LegacyMiddleware, "c/two.v2", prefix("/2")).put(Kind::Middleware, "a/three", prefix("3"));
+    let mut shared = prefix("/2");
+    shared["metadata"] = json!({"annotations": {"coracle.io/share-with": "*"}});
+    cluster.put(Kind::LegacyMiddleware, "c/two.v2", shared).put(Kind::Middleware, "a/three", prefix("3"));
     let served = apply(&mut cluster, "b-chain@kubernetescrd,\n c-two-v2@kubernetescrd\n");
     let expected = ["/1", "/2", "/3", "/2"].map(|path| Filter::RewritePath(PathChange::Prepend(path.into())));
     assert_eq!(served.route("h.test/admin").filters, expected);
@@ -87,16 +83,11 @@ fn a_missing_unknown_or_malformed_middleware_closes_its_paths() {
         (with_spec(json!({"basicAuth": {"secret": "gone"}})), "a/gone does not exist"),
         (with_spec(json!({"ipAllowList": {"sourceRange": "10.0.0.0/8"}})), "list of strings"),
         (with_spec(json!({"ipAllowList": {"sourceRange": []}})), "CIDR"),
-        (with_spec(json!({"ipAllowList": {"sourceRange": ranges, "ipStrategy": {"depth": 1}}})), "ipStrategy"),
-        (with_spec(json!({"headers": {"allowedHosts": ["h.test"]}})), "allowedHosts"),
-        (with_spec(json!({"forwardAuth": {"address": "http://s.test", "authResponseHeadersRegex": "^X-"}})), "Regex"),
-        (with_spec(json!({"forwardAuth": {"address": "http://s.test", "tls": {"caOptional": true}}})), "caOptional"),
-        (with_spec(json!({"encodedCharacters": {}})), "traefik-kinds=true"),
-        (in_new_cluster(json!({"ipAllowList": {"sourceRange": ranges, "ipStrategy": {"dept": 1}}})), "dept may"),
-        (in_new_cluster(json!({"forwardAuth": {"address": "http://s.test", "tls": {"ca": "x"}}})), "ca may"),
-        (in_new_cluster(json!({"compress": {"encodings": ["lz4"]}})), "gzip, br or zstd"),
-        (in_new_cluster(json!({"errors": {"query": "{url}".repeat(5)}})), "at most 4"),
-        (in_new_cluster(json!({"errors": {"service": {"name": "far", "port": 80}}})), "allowExternalNameServices"),
+        (with_spec(json!({"ipAllowList": {"sourceRange": ranges, "ipStrategy": {"dept": 1}}})), "dept may"),
+        (with_spec(json!({"forwardAuth": {"address": "http://s.test", "tls": {"ca": "x"}}})), "ca may"),
+        (with_spec(json!({"compress": {"encodings": ["lz4"]}})), "gzip, br or zstd"),
+        (with_spec(json!({"errors": {"query": "{url}".repeat(5)}})), "at most 4"),
+        (with_spec(json!({"errors": {"service": {"name": "far", "port": 80}}})), "allowExternalNameServices"),
         (with_spec(json!({"stripPrefix": {"prefixes": ["/a"], "regex": "b"}})), "regex may restrict"),
         (with_spec(json!({"rateLimit": {"average": "many"}})), "average must be a whole number"),
         (with_spec(json!({"headers": null})), "must be an object"),
@@ -106,9 +97,6 @@ fn a_missing_unknown_or_malformed_middleware_closes_its_paths() {
         served.expect(&[("h.test/admin", "503"), ("h.test/", "web")]);
         served.expect_problem("a/admin", &["RouteClosed", reason]);
     }
-    let served = with_spec(json!({"compress": {}}));
-    served.expect(&[("h.test/admin", "web")]);
-    served.expect_problem("a/admin", &["IgnoredMiddleware", "compress"]);
 }
 
 #[test]
@@ -123,16 +111,16 @@ fn the_health_check_of_error_pages_is_withheld_and_still_closes_the_route() {
             let mut object = json!({"spec": spec});
             crate::withheld::drop_unread(kind, &mut object);
             assert!(!object.to_string().contains("4711"), "{object}");
-            in_new_cluster(object["spec"].take()).expect(&[("h.test/admin", backend)]);
+            with_spec(object["spec"].take()).expect(&[("h.test/admin", backend)]);
         }
-        in_new_cluster(spec).expect(&[("h.test/admin", backend)]);
+        with_spec(spec).expect(&[("h.test/admin", backend)]);
     }
 }
 
 #[test]
 fn authentication_reads_the_secrets_of_the_middlewares_namespace() {
     let mut cluster = Cluster::default();
-    cluster.secret("b/file", &[("users", USERS)]);
+    cluster.secret("b/file", &[("users", "ann:$apr1$salt$hash\r\nbob:{SHA}hash\n")]);
     let data = json!({"username": BASE64_STANDARD.encode("cy"), "password": BASE64_STANDARD.encode("password")});
     cluster.put(Kind::Secret, "b/plain", json!({"type": "kubernetes.io/basic-auth", "data": data}));
     for name in ["file", "plain"] {
@@ -161,13 +149,13 @@ fn authentication_reads_the_secrets_of_the_middlewares_namespace() {
 fn the_common_types_become_filters() {
     let filters = |spec| with_spec(spec).route("h.test/admin").filters.clone();
     let redirect = filters(json!({"redirectScheme": {"scheme": "https", "permanent": true, "port": "8443"}}));
-    let [Filter::PreserveMethod, Filter::Redirect(redirect)] = &redirect[..] else { panic!("{redirect:?}") };
+    let [Filter::PreserveMethod, Filter::RedirectScheme(redirect)] = &redirect[..] else { panic!("{redirect:?}") };
     assert_eq!((redirect.status, redirect.port), (StatusCode::MOVED_PERMANENTLY, Some(8443)));
     let strip = Filter::RewritePath(PathChange::Strip(vec!["/admin".into()]));
     assert_eq!(filters(json!({"stripPrefix": {"prefixes": ["/admin"], "forceSlash": false}})), [strip]);
     assert_eq!(
         filters(json!({"buffering": {"maxRequestBodyBytes": 9, "memRequestBodyBytes": 1}})),
-        [Filter::BodyLimit(9)]
+        [Filter::BodyLimit(9), Filter::Buffer]
     );
     let rate = filters(json!({"rateLimit": {"average": 6, "period": "1m", "burst": 2}}));
     assert!(matches!(rate[..], [Filter::RateLimit(limit)] if limit.interval.as_secs() == 10 && limit.burst == 2));
@@ -176,14 +164,18 @@ fn the_common_types_become_filters() {
         "customRequestHeaders": {"X-Old": "", "X-Forwarded-Proto": "https", "Content-Length": "0"},
         "frameDeny": true, "stsSeconds": 60, "stsPreload": true,
     }}));
-    let [Filter::RequestHeaders(request), Filter::ResponseHeaders(response), Filter::SecretHeaders { .. }] =
-        &headers[..]
+    let [
+        Filter::RequestHeaders(request),
+        Filter::ResponseHeaders(response),
+        Filter::HttpsResponseHeaders { changes, .. },
+        Filter::SecretHeaders { .. },
+    ] = &headers[..]
     else {
         panic!("{headers:?}")
     };
     assert_eq!(format!("{:?} {:?}", request.remove, request.set), r#"["x-old"] [("x-forwarded-proto", "https")]"#);
-    let expected = r#"[("x-frame-options", "DENY"), ("strict-transport-security", "max-age=60; preload")]"#;
-    assert_eq!(format!("{:?}", response.set), expected);
+    assert_eq!(format!("{:?}", response.set), r#"[("x-frame-options", "DENY")]"#);
+    assert_eq!(format!("{:?}", changes.set), r#"[("strict-transport-security", "max-age=60; preload")]"#);
 }
 
 #[test]
@@ -212,7 +204,6 @@ fn a_middleware_with_a_credential_serves_other_namespaces_only_if_it_is_shared()
     ] {
         assert_eq!(crate::holds_credential(&spec), is_private, "{spec}");
         let mut cluster = Cluster::default();
-        cluster.objects.insert(Kind::Settings, Arc::new(crate::cluster::of_new_cluster(&json!({}))));
         cluster.certificate("b/client", "client").put(Kind::Middleware, "b/m", json!({"spec": spec}));
         cluster.put(Kind::Middleware, "b/chain", json!({"spec": {"chain": {"middlewares": [{"name": "m"}]}}}));
         for reference in ["b-m@kubernetescrd", "b-chain@kubernetescrd"] {

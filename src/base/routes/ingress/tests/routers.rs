@@ -120,10 +120,10 @@ fn an_external_name_needs_the_value_of_the_chart() {
 }
 
 #[test]
-fn routes_lie_dormant_in_an_existing_cluster_and_beside_a_traefik() {
+fn routes_lie_dormant_beside_a_traefik() {
     let mut beside = new_cluster(json!({}));
     beside.put(Kind::IngressClass, "own", json!({"spec": {"controller": "traefik.io/ingress-controller"}}));
-    for (mut cluster, is_served) in [(Cluster::default(), false), (beside, false), (new_cluster(json!({})), true)] {
+    for (mut cluster, is_served) in [(beside, false), (new_cluster(json!({})), true)] {
         cluster.router(Kind::LegacyIngressRoute, "a/web", json!({"routes": [to("Host(`a.test`, `b.test`)", "web")]}));
         cluster.compile().expect(&[("b.test/", if is_served { "web" } else { "404" })]);
         assert_eq!(crate::references(&cluster.objects).is_empty(), !is_served);

@@ -94,10 +94,10 @@ mod tests {
             ("c", &["192.0.2.3"], &["10.42.2.0/24", "fd42:0:0:2::/64"]),
         ]);
         let mut own = own(OverlayBackend::Vxlan, &["192.0.2.1"]);
-        own.policy.relay = crate::scrapers::Consent::Missing;
+        own.policy.relay = coracle_apimachinery::defaults::RelayMode::EncryptionOnly;
         let packet = bytes("10.42.1.7", "10.42.0.7");
         assert!(!Datagram::parse(&packet).unwrap().is_allowed("b", &desired(&own, &nodes).targets));
-        own.policy.relay = crate::scrapers::Consent::Given;
+        own.policy.relay = coracle_apimachinery::defaults::RelayMode::On;
         let targets = desired(&own, &nodes).targets;
         for (sender, source, destination, is_allowed) in [
             ("b", "10.42.1.7", "10.42.0.7", true),
