@@ -18,6 +18,8 @@ use serde::de::DeserializeOwned;
 
 use crate::routes::Route;
 
+/// How long no data may move, unless the endpoint has a deadline of its own.
+pub const SILENCE: Duration = Duration::from_secs(5);
 const BRIEF_LENGTH: usize = 200;
 
 /// A route that takes a `Req` and returns a `Resp`, both as JSON. One that takes `()` has its whole request, and can be sent.
@@ -70,7 +72,7 @@ pub enum CallError {
 }
 
 impl<Req, Resp> Endpoint<Req, Resp> {
-    /// By default, a request ends when no data has moved for 5 s, and a response has at most 1 MiB.
+    /// By default, a response has at most 1 MiB.
     pub const fn new(route: Route) -> Self {
         let call = Call {
             path: route.path,
@@ -78,7 +80,7 @@ impl<Req, Resp> Endpoint<Req, Resp> {
             parameters: Vec::new(),
             query: String::new(),
             body: Ok(Vec::new()),
-            silence: Duration::from_secs(5),
+            silence: SILENCE,
             total: Duration::MAX,
             fixed: Duration::MAX,
             limit: 1 << 20,
@@ -128,6 +130,14 @@ impl<Req, Resp> Endpoint<Req, Resp> {
         Req: Serialize,
     {
         Endpoint { call: Call { body: serde_json::to_vec(request), ..self.call }, types: PhantomData }
+    }
+
+    /// The request, as the handler receives it.
+    pub fn decode(&self, body: &[u8]) -> Result<Req, Status>
+    where
+        Req: DeserializeOwned,
+    {
+        serde_json::from_slice(body).map_err(|error| Status::bad_request(format!("invalid request body: {error}")))
     }
 
     /// The response of the handler.

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use coracle_common::findings::{Code, Finding};
-use coracle_raft::{MemberState, Node};
+use coracle_common::{endpoint, routes};
+use coracle_raft::Node;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use crate::{Endpoint, Server, Settings};
 
-/// Its row in `src/api/auth/routes.rs` admits only servers.
-pub const PATH: &str = "/coracle/v1/peer/alerts";
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+pub const REPORT: endpoint::Endpoint<(), PeerReport> =
+    endpoint::Endpoint::new(routes::PEER_ALERTS).within(Duration::from_secs(5));
 
 /// What a server reports about itself.
 #[derive(Debug, Serialize, Deserialize)]
@@ -69,7 +69,7 @@ impl Candidate {
 }
 
 impl PeerReport {
-    /// The response of this server at [`PATH`].
+    /// The response of this server to [`REPORT`].
     pub async fn own(settings: &Settings, server: &dyn Server) -> Self {
         let candidate = Candidate::own(settings, server.node()).filter(|_| server.is_member());
         let heartbeat =
@@ -82,14 +82,10 @@ impl PeerReport {
 pub(super) async fn reports(server: &dyn Server) -> Vec<(String, Option<PeerReport>)> {
     let others = server.node().members().into_iter().filter(|member| member.id != server.node().id());
     join_all(others.map(|member| async move {
-        let report = tokio::time::timeout(RESPONSE_TIMEOUT, request(server, &member)).await;
-        (member.name, report.ok().flatten())
+        let report = REPORT.send(server.to_peer(&member)).await;
+        (member.name, report.ok())
     }))
     .await
-}
-
-async fn request(server: &dyn Server, member: &MemberState) -> Option<PeerReport> {
-    serde_json::from_slice(&server.get_from_peer(member, PATH).await?).ok()
 }
 
 #[cfg(test)]

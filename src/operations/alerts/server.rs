@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use coracle_apimachinery::client::Client;
+use coracle_common::endpoint::Channel;
 use coracle_common::findings::{Finding, Findings};
 use coracle_raft::{MemberState, Node};
 use coracle_status::checks::Checks;
@@ -60,6 +60,6 @@ pub trait Server: Sync {
     /// Runs only the checks for [`Checks::machine`].
     fn machine_findings(&self) -> BoxFuture<'_, Vec<Finding>>;
 
-    /// The body of another server's response, if there is one.
-    fn get_from_peer<'a>(&'a self, member: &'a MemberState, path: &'a str) -> BoxFuture<'a, Option<Bytes>>;
+    /// The way to another server.
+    fn to_peer<'a>(&'a self, member: &'a MemberState) -> Channel<'a>;
 }

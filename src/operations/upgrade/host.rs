@@ -1,42 +1,16 @@
 //! What upgrades need of the server that they run in, beside its store.
 
-use std::io;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_apimachinery::status::Status;
-use coracle_common::upgrade::protocol::State;
-use coracle_common::upgrade::release::Binary;
+use coracle_common::endpoint::Channel;
 use coracle_raft::MemberState;
 use futures::future::BoxFuture;
-use http::{Request, Response};
-use http_body_util::Full;
 
 /// The server of this process.
 pub trait Host: Send + Sync {
-    /// Sends one request to another server, with this server's certificate. It fails after `limit` without progress.
-    fn request<'a>(
-        &'a self,
-        to: &'a MemberState,
-        request: Request<Full<Bytes>>,
-        limit: Duration,
-    ) -> BoxFuture<'a, io::Result<Response<Bytes>>>;
-
-    /// Passes an encoded request to this machine.
-    fn request_own(&self, body: Bytes) -> BoxFuture<'_, anyhow::Result<State>>;
-
-    /// Whether this machine has verified the binary.
-    fn has_binary(&self, binary: &Binary) -> bool;
-
-    /// Reads at most `length` bytes of a binary of this machine. It blocks.
-    ///
-    /// # Errors
-    /// The file cannot be read.
-    fn read_binary(&self, binary: &Binary, offset: u64, length: u64) -> anyhow::Result<Vec<u8>>;
-
-    /// Keeps the binaries with these digests for other machines, and removes the rest. It blocks.
-    fn retain_binaries(&self, digests: Vec<String>);
+    /// The way to another server.
+    fn to_peer<'a>(&'a self, member: &'a MemberState) -> Channel<'a>;
 
     /// Whether the server with this id was removed from the cluster.
     ///

@@ -3,34 +3,32 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::failover::LEASE_NAMESPACE;
 use coracle_apimachinery::kubernetes::BUILD_SUFFIX;
-use coracle_apimachinery::release::UPGRADE_PATH;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_apiserver::transport::protocols::{self, UnauthenticatedHandler};
 use coracle_auth::PeerCertificate;
-use coracle_common::link::NodeLink;
+use coracle_common::endpoint::{CallError, Endpoint};
+use coracle_common::routes;
 use coracle_common::upgrade::Agent;
 use coracle_common::upgrade::protocol::{CHUNK, MAX_REQUEST, Request, State};
 use coracle_common::upgrade::release::{self, Signed};
-use coracle_http::server::respond;
 use coracle_raft::MemberState;
 use coracle_storage::objects::{Objects, required};
 use futures::{FutureExt, StreamExt};
 use http::{Response, StatusCode};
-use http_body_util::Full;
 use serde::{Deserialize, Serialize};
 
 use super::host::Host;
 use super::plan::conflict;
 
-/// What the paths between servers begin with. Earlier versions respond to them with 404.
-pub const PEER_PREFIX: &str = "/coracle/v1/peer/upgrade";
-const PEER_COPY: &str = "/coracle/v1/peer/upgrade/copy";
+const TO_SERVER: Endpoint<Vec<u8>, State> = Endpoint::new(routes::PEER_UPGRADE);
+const TO_AGENT: Endpoint<Vec<u8>, State> = Endpoint::new(routes::NODE_UPGRADE).method("POST").limit(16 << 10);
+const PEER_COPY: Endpoint<Transfer, u64> =
+    Endpoint::new(routes::PEER_UPGRADE_COPY).following_link(PART_TIMEOUT, Duration::MAX);
 /// How long a request may make no progress.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for a part of a binary. After the last one, the machine verifies and syncs the file.
@@ -41,8 +39,6 @@ const MAX_EXTENSION: u32 = 4;
 const COPY_TIME: Duration = Duration::from_secs(2);
 /// The first part of each call is small, so that the call ends within the deadline of an API request also on a thin link.
 const FIRST_PART: u64 = CHUNK / 4;
-/// The longest response of an agent, in bytes.
-const MAX_RESPONSE: usize = 16 << 10;
 /// Machines that are probed at once.
 const AT_ONCE: usize = 16;
 
@@ -230,33 +226,20 @@ impl Machines {
     /// # Errors
     /// The machine refuses it or does not respond.
     pub async fn send(&self, machine: &Machine, request: &Request, bytes: &[u8]) -> Result<State, Fault> {
-        let body = Bytes::from(request.encode(bytes).map_err(unreachable)?);
+        let body = request.encode(bytes).map_err(unreachable)?;
         let limit = if bytes.is_empty() { REQUEST_TIMEOUT } else { PART_TIMEOUT };
-        let response = match &machine.member {
+        let (endpoint, channel) = match &machine.member {
             Some(member) if member.id == self.node.id() => {
-                return self.host.request_own(body).await.map_err(|error| Fault::Refused(format!("{error:#}")));
+                return self.host.request_own(body.into()).await.map_err(|error| Fault::Refused(format!("{error:#}")));
             }
-            Some(member) => self.host.request(member, post(PEER_PREFIX, body)?, limit).await,
-            None => {
-                let link = self.links.get(&machine.name).ok_or_else(|| unreachable("it is not connected"))?;
-                let response = link.progress().unless_stalled(limit, exchange(&link, post(UPGRADE_PATH, body)?));
-                let response = link.progress().within(limit * MAX_EXTENSION, response);
-                Ok(response.await.flatten().ok_or_else(|| unreachable("the request timed out"))??)
-            }
+            Some(member) => (TO_SERVER.following_link(limit, Duration::MAX), self.host.to_peer(member)),
+            None => (TO_AGENT.following_link(limit, limit * MAX_EXTENSION), self.links.to(&machine.name)),
         };
-        let response = response.map_err(unreachable)?;
-        let text = || {
-            let status: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
-            status["message"]
-                .as_str()
-                .map_or_else(|| String::from_utf8_lossy(response.body()).into_owned(), str::to_owned)
-        };
-        match response.status() {
-            StatusCode::OK => serde_json::from_slice(response.body()).map_err(unreachable),
-            StatusCode::NOT_FOUND => Err(Fault::TooOld),
-            StatusCode::CONFLICT => Err(Fault::Refused(text())),
-            status => Err(unreachable(status)),
-        }
+        endpoint.with_bytes(body).send(channel).await.map_err(|error| match error {
+            CallError::Status { code: StatusCode::NOT_FOUND, .. } => Fault::TooOld,
+            CallError::Status { code: StatusCode::CONFLICT, message } => Fault::Refused(message),
+            error => unreachable(error.brief()),
+        })
     }
 
     /// Continues to copy a binary of this server for a short time. Returns the percentage that the machine has; 100 means verified.
@@ -300,18 +283,15 @@ impl Machines {
     pub async fn fetch(&self, release: &Signed, architecture: &str) -> Result<(), Status> {
         let transfer =
             Transfer { to: self.name.clone(), release: release.clone(), architecture: architecture.to_owned() };
-        let body = Bytes::from(serde_json::to_vec(&transfer).map_err(Status::internal)?);
         for member in self.node.members().into_iter().filter(|member| member.id != self.node.id()) {
-            let request = post(PEER_COPY, body.clone()).map_err(Status::internal)?;
-            let response = self.host.request(&member, request, PART_TIMEOUT).await;
-            if response.is_ok_and(|response| response.status() == StatusCode::OK) {
+            if PEER_COPY.with(&transfer).send(self.host.to_peer(&member)).await.is_ok() {
                 return Ok(());
             }
         }
         Err(Status::unavailable(format!("no reachable server has the binary for {architecture}")))
     }
 
-    /// The handler of [`PEER_PREFIX`].
+    /// The handler of [`routes::PEER_UPGRADE`] and the paths below it.
     pub fn peer_handler(&self) -> UnauthenticatedHandler {
         let machines = self.clone();
         Arc::new(move |request, certificate, _| {
@@ -327,26 +307,13 @@ impl Machines {
         if self.host.is_removed(peer)? || self.node.members().iter().all(|member| member.id != peer) {
             return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", "only members of the cluster may upgrade it"));
         }
-        let is_copy = request.uri().path() == PEER_COPY;
+        let is_copy = request.uri().path() == routes::PEER_UPGRADE_COPY.path;
         let body = request.into_body().collect(MAX_REQUEST).await?;
-        let json = if is_copy {
-            let transfer = serde_json::from_slice(&body).map_err(|error| Status::bad_request(error.to_string()))?;
-            self.copy(&transfer).await?.to_string()
-        } else {
-            let state = self.host.request_own(body).await.map_err(|error| conflict(format!("{error:#}")))?;
-            serde_json::to_string(&state).map_err(Status::internal)?
-        };
-        Ok(respond(StatusCode::OK, "application/json", json.into()))
+        if is_copy {
+            return PEER_COPY.respond(&self.copy(&PEER_COPY.decode(&body)?).await?);
+        }
+        TO_SERVER.respond(&self.host.request_own(body).await.map_err(|error| conflict(format!("{error:#}")))?)
     }
-}
-
-async fn exchange(link: &NodeLink, request: http::Request<Full<Bytes>>) -> Result<Response<Bytes>, Fault> {
-    let (head, body) = link.send(request).await.map_err(unreachable)?.into_parts();
-    Ok(Response::from_parts(head, Body::new(body).collect(MAX_RESPONSE).await.map_err(unreachable)?))
-}
-
-fn post(path: &str, body: Bytes) -> Result<http::Request<Full<Bytes>>, Fault> {
-    http::Request::post(path).header("host", "kubernetes").body(Full::new(body)).map_err(unreachable)
 }
 
 fn unreachable(why: impl std::fmt::Display) -> Fault {

@@ -2,22 +2,19 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use coracle_alerts::Tested;
-use coracle_alerts::peer::PeerReport;
+use coracle_alerts::peer::{PeerReport, REPORT};
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::transport::protocols::UnauthenticatedHandler;
 use coracle_auth::Identity;
+use coracle_common::endpoint::Channel;
 use coracle_common::findings::Finding;
-use coracle_http::server::respond;
 use coracle_raft::{MemberState, MembershipStatus, Node};
 use coracle_status::checks::Checks;
 use coracle_status::network::Probes;
 use coracle_tasks::Task;
 use futures::future::{BoxFuture, Either, FutureExt, select};
-use http::{Request, StatusCode};
-use http_body_util::Full;
 
 use crate::Settings;
 use crate::admin::{Admin, checks};
@@ -53,13 +50,8 @@ impl coracle_alerts::Server for Admin {
         checks::of_machine(self).boxed()
     }
 
-    fn get_from_peer<'a>(&'a self, member: &'a MemberState, path: &'a str) -> BoxFuture<'a, Option<Bytes>> {
-        async move {
-            let request = Request::get(path).header("host", "kubernetes").body(Full::default()).ok()?;
-            let response = self.cluster.peers.request(member.id, &member.address, request).await.ok()?;
-            Some(response.into_body())
-        }
-        .boxed()
+    fn to_peer<'a>(&'a self, member: &'a MemberState) -> Channel<'a> {
+        self.cluster.peers.to(member.id, &member.address)
     }
 }
 
@@ -97,17 +89,14 @@ pub(crate) async fn test_heartbeat(admin: &Admin) -> Result<Tested, Status> {
     coracle_alerts::test_heartbeat(&settings_of(&admin.settings), admin).await
 }
 
-/// The handler of [`coracle_alerts::peer::PATH`].
+/// The handler of [`REPORT`].
 pub(crate) fn peer_handler(admin: Admin) -> UnauthenticatedHandler {
     let admin = Arc::new(admin);
     Arc::new(move |_, _, _| {
         let admin = admin.clone();
         async move {
             let report = PeerReport::own(&settings_of(&admin.settings), &*admin).await;
-            match serde_json::to_string(&report) {
-                Ok(text) => respond(StatusCode::OK, "application/json", text.into()),
-                Err(error) => Status::internal(error).into_response(),
-            }
+            REPORT.respond(&report).unwrap_or_else(Status::into_response)
         }
         .boxed()
     })

@@ -12,23 +12,24 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
 use coracle_auth::pki::record;
 use coracle_common::dns::resolve::Resolver;
+use coracle_common::endpoint::Endpoint;
 use coracle_common::findings::{Code, Finding, Severity};
+use coracle_common::routes;
 use coracle_kubelet::node::address::ServerAddress;
 use coracle_raft::aside::Reason;
 use coracle_raft::id_text::from_text;
 use coracle_raft::{LostIdentity, Node, StartError};
 use futures::stream::{FuturesUnordered, StreamExt};
-use http::{Request, Response, StatusCode};
-use http_body_util::Full;
+use http::{Response, StatusCode};
 use tokio::sync::watch;
 
 use crate::Settings;
 use crate::cluster::{Cluster, remembered};
 use crate::keys::Keyring;
-use crate::peers::Peers;
+use crate::peers::{Destination, Peers};
 
 /// Succeeds if the caller may give up its state.
-pub(crate) const PEER_PATH: &str = "/coracle/v1/peer/reseed";
+const RESEED: Endpoint<(), ()> = Endpoint::new(routes::PEER_RESEED);
 /// After a power cut the others are starting too. Only a node is worth holding the lock for longer, which a restore needs.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -112,8 +113,7 @@ pub(crate) async fn others_accept(settings: &Settings) -> bool {
 /// Whether the majority of `server` accepts this one; `None` if it confirms no majority.
 async fn confirm(peers: &Peers, resolver: &Resolver, server: &str) -> Option<bool> {
     for address in tokio::time::timeout(RESOLVE_TIMEOUT, resolver.resolve(server)).await.ok()?.ok()? {
-        let request = Request::get(PEER_PATH).header("host", "kubernetes").body(Full::default()).ok()?;
-        match peers.request_any(address, request).await.map(|response| response.status()) {
+        match RESEED.call.exchange(peers.at(Destination::any(address))).await.map(|response| response.status()) {
             Ok(StatusCode::OK) => return Some(true),
             Ok(StatusCode::FORBIDDEN) => return Some(false),
             outcome => tracing::debug!(%address, ?outcome, "no majority was confirmed"),
@@ -122,7 +122,7 @@ async fn confirm(peers: &Peers, resolver: &Resolver, server: &str) -> Option<boo
     None
 }
 
-/// Serves [`PEER_PATH`]. The caller's store is not running, so a linearizable read proves that a majority without it has every
+/// Serves [`RESEED`]. The caller's store is not running, so a linearizable read proves that a majority without it has every
 /// acknowledged write.
 pub(crate) async fn respond(cluster: &Cluster, caller: u64) -> Result<Response<Body>, Status> {
     cluster.node.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;

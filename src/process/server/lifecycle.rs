@@ -11,6 +11,7 @@ use coracle_apiserver::service::Parts;
 use coracle_apiserver::transport::protocols::{self, Protocols};
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::overlay::OverlayBackend;
+use coracle_common::routes;
 use coracle_http::proxy::Proxies;
 use coracle_node::upgrade::Upgrader;
 use coracle_raft::MembershipStatus;
@@ -121,17 +122,17 @@ impl Server {
             protocols.on(protocols::METERED_LINK, api.links().metered_handler());
             protocols.on(protocols::RELAY, crate::relay::handler(hub.clone()));
         }
-        protocols.on_path(coracle_common::join::protocol::PREFIX, join::handler::handler(cluster.clone()));
+        protocols.on_path(routes::JOIN_PREFIX, join::handler::handler(cluster.clone()));
         coracle_apiserver::health::serve_ping(&protocols);
         let api_addresses = api_address::ApiAddresses::start(&settings);
         let renewals = api_address::peer::handler(api_addresses.clone(), cluster.clone(), readiness.clone());
-        protocols.on_path(api_address::peer::PREFIX, renewals);
+        protocols.on_path(routes::PEER_API_ADDRESS.prefix(), renewals);
         let checked = api.clone();
         upgrader.set_readiness(Box::new(move || checked.health().unready()));
         let dialled = cluster.clone();
         upgrader.set_inbound(Box::new(move || dialled.peers.paths.has_inbound()));
         let machines = upgrade_host::machines(&cluster, &settings, api.links().clone(), upgrader);
-        protocols.on_path(coracle_upgrade::machines::PEER_PREFIX, machines.peer_handler());
+        protocols.on_path(routes::PEER_UPGRADE.path, machines.peer_handler());
         let images = crate::images::attach(&api, &protocols, &cluster, &settings);
         let names = address::certificate_names(&settings, &cluster);
         let (listener, leaf) = security.listen(settings.listen(), names, protocols.clone()).await?;
@@ -149,10 +150,10 @@ impl Server {
             evidence: Default::default(),
             restart: restart.clone(),
         };
-        protocols.on_path(coracle_alerts::peer::PATH, alerts::peer_handler(admin.clone()));
+        protocols.on_path(routes::PEER_ALERTS.path, alerts::peer_handler(admin.clone()));
         crate::evidence::attach(&admin, &protocols);
         // Last, because the first matching prefix wins.
-        protocols.on_path(peering::PREFIX, peering::handler(cluster.clone()));
+        protocols.on_path(routes::PEER_PREFIX, peering::handler(cluster.clone()));
         admin.clone().attach(&api);
         rotation::follow::at_start(&admin)?;
         let path = admin_kubeconfig(&settings.data_dir);

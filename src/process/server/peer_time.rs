@@ -1,7 +1,6 @@
 //! A server whose clock is behind takes the time for credentials from the other servers. Otherwise it would accept credentials that
 //! they refuse, and issue some that they find expired.
 
-use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
@@ -9,11 +8,11 @@ use bytes::Bytes;
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::clock::{self, TOLERANCE};
 use coracle_auth::pki::authority::LEAF_LIFETIME;
+use coracle_common::endpoint::CallError;
 use coracle_http::tls::ClocksDiffer;
 use coracle_node::clock::is_synchronized;
 use coracle_status::member_health::date_of;
-use http::{Request, Response, StatusCode};
-use http_body_util::Full;
+use http::{Response, StatusCode};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -61,8 +60,8 @@ pub(crate) async fn follow(cluster: Cluster, data_dir: PathBuf) {
         }
         let responses = futures::future::join_all(members.iter().map(|member| request(&cluster, member))).await;
         // The certificate of a server whose clock was corrected has expired by the time that was taken from it.
-        let mut errors = responses.iter().flatten().filter_map(|response| response.as_ref().err()?.get_ref());
-        let is_contradicted = errors.any(|error| error.is::<ClocksDiffer>());
+        let mut errors = responses.iter().flatten().filter_map(|response| response.as_ref().err());
+        let is_contradicted = errors.any(CallError::is_caused_by::<ClocksDiffer>);
         let mut peers: Vec<PeerTime> = responses.iter().flatten().flatten().filter_map(time_of).collect();
         // By a later time, this server would refuse every certificate, including the administrator's.
         let end = cluster.keyring.keys.current().server_ca.not_after();
@@ -77,10 +76,9 @@ pub(crate) async fn follow(cluster: Cluster, data_dir: PathBuf) {
     }
 }
 
-async fn request(cluster: &Cluster, member: &Member) -> Option<io::Result<Response<Bytes>>> {
+async fn request(cluster: &Cluster, member: &Member) -> Option<Result<Response<Bytes>, CallError>> {
     let peer = member.peer().filter(|peer| peer.id != cluster.node.id())?;
-    let request = Request::get(peering::STATE).header("host", "kubernetes").body(Full::default()).ok()?;
-    Some(cluster.peers.request(peer.id, &peer.address, request).await)
+    Some(peering::STATE.call.exchange(cluster.peers.to(peer.id, &peer.address)).await)
 }
 
 fn time_of(response: &Response<Bytes>) -> Option<PeerTime> {

@@ -10,7 +10,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::error_chain::explain;
@@ -18,26 +17,28 @@ use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::transport::protocols::{self, UnauthenticatedHandler};
 use coracle_auth::PeerCertificate;
+use coracle_backup::offsite::record::own_view;
 use coracle_common::dns::resolve::Resolver;
+use coracle_common::endpoint::{self, CallError, Endpoint};
+use coracle_common::routes::{self, Entrance};
 use coracle_http::server::respond;
 use coracle_raft::HolderState;
 use coracle_status::member_health::OtherCa;
 use futures::future::{FutureExt, join_all};
-use http::{Method, Request, Response, StatusCode};
-use http_body_util::Full;
+use http::{Request, Response, StatusCode};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::cluster::{self, Cluster, Member};
 use super::keys::KeyState;
 use super::nat::listing::{self, Listing};
+use super::peers::Destination;
 use super::recovery::survey::{self, Lineage};
 
-/// What all paths between servers begin with.
-pub const PREFIX: &str = "/coracle/v1/peer/";
-const ANNOUNCE: &str = "/coracle/v1/peer/announce";
-pub(crate) const STATE: &str = "/coracle/v1/peer/state";
-const SEALING_KEYS: &str = "/coracle/v1/peer/sealing-keys";
+pub(crate) const STATE: Endpoint<(), State> = Endpoint::new(routes::PEER_STATE);
+pub(crate) const ANNOUNCE: Endpoint<Member, State> = Endpoint::new(routes::PEER_ANNOUNCE);
+/// The response is plain text.
+const SEALING_KEYS: Endpoint<(), ()> = Endpoint::new(routes::PEER_SEALING_KEYS);
 /// The largest request, in bytes.
 const MAX_REQUEST: usize = 16 * 1024;
 /// A server whose leader is known this soon after the start has nothing to announce.
@@ -67,7 +68,7 @@ pub struct State {
     pub listings: Vec<Listing>,
 }
 
-/// The handler of [`PREFIX`].
+/// The handler of [`routes::PEER_PREFIX`].
 pub fn handler(cluster: Cluster) -> UnauthenticatedHandler {
     Arc::new(move |request, certificate, source: SocketAddr| {
         let cluster = cluster.clone();
@@ -84,24 +85,19 @@ async fn answer(
 ) -> Result<Response<Body>, Status> {
     let peer = protocols::identity(certificate).and_then(|identity| identity.server_id());
     let peer = peer.ok_or_else(Status::unauthorized)?;
-    match (request.method(), request.uri().path()) {
-        (&Method::GET, STATE) => {}
-        (&Method::GET, crate::admin::offsite::PEER_PATH) => {
-            let view = coracle_backup::offsite::record::own_view(&cluster.for_backup());
-            let view = serde_json::to_string(&view).map_err(Status::internal)?;
-            return Ok(respond(StatusCode::OK, "application/json", view.into()));
-        }
-        (&Method::GET, crate::damage::PEER_PATH) => return crate::damage::respond(cluster, peer).await,
-        (&Method::GET, survey::PEER_PATH) => {
+    match routes::find(Entrance::Listener, request.method().as_str(), request.uri().path()) {
+        Some(routes::PEER_STATE) => STATE.respond(&state(cluster)),
+        Some(routes::PEER_OFFSITE) => crate::admin::offsite::VIEW.respond(&own_view(&cluster.for_backup())),
+        Some(routes::PEER_RESEED) => crate::damage::respond(cluster, peer).await,
+        Some(routes::PEER_LINEAGE) => {
             let timeout = survey::confirm_timeout(request.uri().query(), cluster.node.write_slack());
             let lineage = match timeout {
                 Some(timeout) => Lineage::confirmed(cluster, timeout).await,
                 None => Lineage::of(cluster),
             };
-            let lineage = serde_json::to_string(&lineage);
-            return Ok(respond(StatusCode::OK, "application/json", lineage.map_err(Status::internal)?.into()));
+            survey::LINEAGE.respond(&lineage)
         }
-        (&Method::GET, SEALING_KEYS) => {
+        Some(routes::PEER_SEALING_KEYS) => {
             let member = cluster.node.members().iter().any(|member| member.id == peer);
             if !member {
                 return Err(Status::new(
@@ -110,18 +106,16 @@ async fn answer(
                     "only members of the cluster may fetch its keys",
                 ));
             }
-            return Ok(respond(StatusCode::OK, "text/plain", cluster.keyring.cluster_key.text().into()));
+            Ok(respond(StatusCode::OK, "text/plain", cluster.keyring.cluster_key.text().into()))
         }
-        (&Method::POST, ANNOUNCE) => {
+        Some(routes::PEER_ANNOUNCE) => {
             crate::recovery::drill::check_join(cluster)?;
             let body = request.into_body().collect(MAX_REQUEST).await?;
-            let member: Member = serde_json::from_slice(&body).map_err(|e| Status::bad_request(e.to_string()))?;
-            announced(cluster, peer, member, source).await?;
+            announced(cluster, peer, ANNOUNCE.decode(&body)?, source).await?;
+            ANNOUNCE.respond(&state(cluster))
         }
-        _ => return Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "unknown peer API path")),
+        _ => Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "unknown peer API path")),
     }
-    let state = serde_json::to_string(&state(cluster)).map_err(Status::internal)?;
-    Ok(respond(StatusCode::OK, "application/json", state.into()))
 }
 
 async fn announced(cluster: &Cluster, certified: u64, member: Member, source: IpAddr) -> Result<(), Status> {
@@ -155,28 +149,19 @@ fn state(cluster: &Cluster) -> State {
     }
 }
 
-/// What another member says of itself.
-pub async fn state_of(cluster: &Cluster, id: u64, address: &str) -> std::io::Result<State> {
-    let request =
-        Request::get(STATE).header("host", "kubernetes").body(Full::default()).map_err(std::io::Error::other)?;
-    let answer = cluster.peers.request(id, address, request).await?;
-    serde_json::from_slice(answer.body()).map_err(std::io::Error::other)
-}
-
 /// Asks the other members for sealing keys that this one lacks, and keeps them.
 pub async fn fetch_sealing_keys(cluster: &Cluster) {
     for member in cluster.node.members().into_iter().filter(|member| member.id != cluster.node.id()) {
-        let request = Request::get(SEALING_KEYS).header("host", "kubernetes").body(Full::default());
-        let Ok(request) = request else { return };
-        match cluster.peers.request(member.id, &member.address, request).await {
-            Ok(answer) if answer.status() == StatusCode::OK => {
-                let text = String::from_utf8_lossy(answer.body()).into_owned();
+        let response = SEALING_KEYS.call.exchange(cluster.peers.to(member.id, &member.address)).await;
+        match response.and_then(endpoint::success) {
+            Ok(body) => {
+                let text = String::from_utf8_lossy(&body);
                 if let Err(error) = cluster.keyring.cluster_key.accept(&text) {
                     tracing::error!(error = explain(&error), "failed to save the sealing keys of another server");
                 }
             }
-            Ok(answer) => {
-                tracing::warn!(server = member.name, code = answer.status().as_u16(), "no sealing keys were provided")
+            Err(error @ CallError::Status { .. }) => {
+                tracing::warn!(server = member.name, %error, "no sealing keys were provided")
             }
             Err(error) => tracing::debug!(server = member.name, %error, "no sealing keys were provided"),
         }
@@ -241,46 +226,31 @@ async fn announce_to_all(cluster: &Cluster, data_dir: &std::path::Path, resolver
     }
     known.remove(&cluster.address.now());
     // A refused server still needs the addresses of the others, for a takeover, but must not be admitted.
-    let request = || match cluster.node.holder().state {
-        HolderState::Refused(_) => Request::get(STATE).header("host", "kubernetes").body(Full::default()).ok(),
-        _ => announcement(&own),
-    };
-    let requests: Vec<_> = known.into_iter().filter_map(|address| Some((address, request()?))).collect();
-    join_all(requests.into_iter().map(|(address, request)| async move {
-        apply_answer(cluster, &address.to_string(), cluster.peers.request_any(address, request).await);
+    let is_refused = matches!(cluster.node.holder().state, HolderState::Refused(_));
+    join_all(known.into_iter().map(|address| {
+        let request = if is_refused { STATE } else { ANNOUNCE.with(&own) };
+        let response = request.send(cluster.peers.at(Destination::any(address)));
+        response.map(move |response| apply_answer(cluster, &address.to_string(), response))
     }))
     .await;
 }
 
-pub(crate) fn announcement(own: &Member) -> Option<Request<Full<Bytes>>> {
-    let body = serde_json::to_vec(own).ok()?;
-    Request::post(ANNOUNCE).header("host", "kubernetes").body(Full::new(Bytes::from(body))).ok()
-}
-
 /// Takes over where the other server says it is.
-fn apply_answer(cluster: &Cluster, from: &str, answer: std::io::Result<Response<Bytes>>) {
+fn apply_answer(cluster: &Cluster, from: &str, answer: Result<State, CallError>) {
     match answer {
-        Ok(response) if response.status() == StatusCode::OK => {
-            let Ok(state) = serde_json::from_slice::<State>(response.body()) else { return };
+        Ok(state) => {
             if let Some(id) = coracle_raft::id_text::from_text(&state.member.id).filter(|id| *id != cluster.node.id()) {
                 cluster.node.learn_address(id, &state.member.address);
                 cluster.peers.referrals.record(from, state.listings);
             }
         }
-        Ok(response) => {
-            let status: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
-            let message = status["message"].as_str().unwrap_or_default();
-            if response.status() == StatusCode::FORBIDDEN && message.starts_with(cluster::BARRED) {
+        Err(CallError::Status { code, message }) => {
+            if code == StatusCode::FORBIDDEN && message.starts_with(cluster::BARRED) {
                 cluster.node.note_barred();
             }
-            tracing::warn!(
-                server = from,
-                code = response.status().as_u16(),
-                message,
-                "another server rejected this server"
-            );
+            tracing::warn!(server = from, code = code.as_u16(), message, "another server rejected this server");
         }
-        Err(error) if error.get_ref().is_some_and(|inner| inner.is::<OtherCa>()) => {
+        Err(error) if error.is_caused_by::<OtherCa>() => {
             tracing::error!(server = from, %error, "another server no longer recognizes this server");
         }
         Err(error) => tracing::debug!(server = from, %error, "another server is unreachable"),
@@ -292,7 +262,7 @@ pub async fn progress(cluster: &Cluster) -> Option<u64> {
     let own = coracle_raft::id_text::to_text(cluster.node.id());
     let leader = cluster.leader()?;
     let address = cluster.node.members().into_iter().find(|m| m.id == leader)?.address;
-    percent(&state_of(cluster, leader, &address).await.ok()?, &own)
+    percent(&STATE.send(cluster.peers.to(leader, &address)).await.ok()?, &own)
 }
 
 fn percent(state: &State, own: &str) -> Option<u64> {

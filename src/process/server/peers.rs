@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::clock;
 use coracle_apiserver::transport::protocols;
@@ -22,7 +21,6 @@ use coracle_raft::{Dial, Peer};
 use coracle_status::member_health::OtherCa;
 use futures::future::{BoxFuture, FutureExt};
 use http::{Request, Response};
-use http_body_util::{BodyExt, Full, Limited};
 use parking_lot::RwLock;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
@@ -34,12 +32,8 @@ use crate::nat::paths::Paths;
 
 /// How long TCP may take to connect. TLS then has the same time, and the slack of the link.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a request may make no progress on a fast link.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same for a request whose handler may have to sync a file to a slow disk.
+/// How long a stream may make no progress. Its handler may have to sync a file to a slow disk.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest answer, in bytes.
-const MAX_ANSWER: usize = 1 << 20;
 /// The name that every server's certificate carries.
 const ANY_SERVER: &str = "kubernetes";
 
@@ -305,49 +299,11 @@ impl Peers {
         async move { Ok(connection(self.connect(to, PeerProtocol::Http).await?)) }.boxed()
     }
 
-    /// One request to the server with this id.
-    ///
-    /// # Errors
-    /// It is not reached or does not answer.
-    pub async fn request(&self, id: u64, address: &str, request: Request<Full<Bytes>>) -> io::Result<Response<Bytes>> {
-        self.request_within(REQUEST_TIMEOUT, id, address, request).await
-    }
-
-    /// As [`Peers::request`], for one that may make no progress for `limit`.
-    pub(crate) async fn request_within(
-        &self,
-        limit: Duration,
-        id: u64,
-        address: &str,
-        request: Request<Full<Bytes>>,
-    ) -> io::Result<Response<Bytes>> {
-        exchange(self.reach(id, address, PeerProtocol::Http).await?, request, limit).await
-    }
-
     /// A request whose body and response may be long. The response's body keeps the connection.
     pub(crate) async fn stream(&self, id: u64, address: &str, request: Request<Body>) -> io::Result<Response<Body>> {
-        let (stream, progress) = self.reach(id, address, PeerProtocol::Http).await?;
-        let sent = progress.unless_stalled(STREAM_TIMEOUT, client::http1_once(Http1Options::new(), stream, request));
-        let (response, connection) = sent.await.ok_or_else(|| timed_out(STREAM_TIMEOUT))?.map_err(io::Error::other)?;
-        Ok(response.map(|body| Body::new(body).holding(connection)))
-    }
-
-    /// One request to whichever server of the cluster is at this address.
-    ///
-    /// # Errors
-    /// There is none, or it does not answer.
-    pub async fn request_any(&self, address: SocketAddr, request: Request<Full<Bytes>>) -> io::Result<Response<Bytes>> {
-        self.request_waiting(Duration::ZERO, Destination::any(address), request).await
-    }
-
-    /// One request to a handler that may `wait` before it responds.
-    pub(crate) async fn request_waiting(
-        &self,
-        wait: Duration,
-        to: Destination,
-        request: Request<Full<Bytes>>,
-    ) -> io::Result<Response<Bytes>> {
-        exchange(self.connect(to, PeerProtocol::Http).boxed().await?, request, REQUEST_TIMEOUT + wait).await
+        let endpoint::Connection { progress, send, .. } =
+            connection(self.reach(id, address, PeerProtocol::Http).await?);
+        progress.unless_stalled(STREAM_TIMEOUT, send(request)).await.ok_or_else(|| timed_out(STREAM_TIMEOUT))?
     }
 }
 
@@ -402,24 +358,4 @@ impl Dial for RaftDialer {
             Ok(stream as Io)
         })
     }
-}
-
-/// One HTTP/1.1 request on a fresh connection; the answer is read whole.
-///
-/// # Errors
-/// The exchange breaks or takes too long.
-async fn exchange(
-    (stream, progress): (ClientStream, Progress),
-    request: Request<Full<Bytes>>,
-    limit: Duration,
-) -> io::Result<Response<Bytes>> {
-    let work = async {
-        let sent = client::http1_once(Http1Options::new(), stream, request.map(Body::new));
-        let (response, _connection) = sent.await.map_err(io::Error::other)?;
-        let (parts, body) = response.into_parts();
-        let body = Limited::new(body, MAX_ANSWER).collect().await.map_err(io::Error::other)?.to_bytes();
-        Ok(Response::from_parts(parts, body))
-    };
-    let late = || Err(io::Error::new(io::ErrorKind::TimedOut, "the request timed out"));
-    progress.unless_stalled(limit, work).await.unwrap_or_else(late)
 }

@@ -6,16 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use bytes::Bytes;
 use coracle_auth::pki::{CLUSTER_KEY, ClusterKey, PkiError, files, record};
 use coracle_backup::offsite::Offsite;
 use coracle_backup::offsite::source::{Fetched, Staging};
+use coracle_common::endpoint::Endpoint;
 use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::join::CaHash;
+use coracle_common::routes::Route;
 use coracle_raft::aside::{self, Reason};
 use coracle_raft::id_text::from_text;
-use http::Request;
-use http_body_util::Full;
 
 use super::cluster::{Member, remembered};
 use super::keys::Keyring;
@@ -131,10 +130,7 @@ async fn refuse_if_alive(settings: &Settings, db: &Path) -> anyhow::Result<()> {
 }
 
 async fn is_alive(peers: &Peers, id: u64, member: &Member) -> bool {
-    let Ok(request) = Request::get("/livez").header("host", "kubernetes").body(Full::new(Bytes::new())) else {
-        return false;
-    };
-    peers.request(id, &member.address, request).await.is_ok()
+    Endpoint::<(), ()>::new(Route::health("/livez")).call.exchange(peers.to(id, &member.address)).await.is_ok()
 }
 
 /// Gives the folder the state of a snapshot: a plain file, or with `offsite` also a sealed one or a copy in S3. Nothing is

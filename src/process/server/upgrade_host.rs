@@ -1,14 +1,13 @@
 //! Connects upgrades to this server's peers, binaries and snapshots.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_backup::{retention, snapshots};
+use coracle_common::endpoint::Channel;
 use coracle_common::upgrade::protocol::State;
 use coracle_common::upgrade::release::Binary;
 use coracle_node::upgrade::Upgrader;
@@ -16,8 +15,6 @@ use coracle_raft::MemberState;
 use coracle_upgrade::host::Host;
 use coracle_upgrade::machines::Machines;
 use futures::future::BoxFuture;
-use http::{Request, Response};
-use http_body_util::Full;
 
 use crate::Settings;
 use crate::cluster::Cluster;
@@ -33,13 +30,8 @@ struct UpgradeHost {
 }
 
 impl Host for UpgradeHost {
-    fn request<'a>(
-        &'a self,
-        to: &'a MemberState,
-        request: Request<Full<Bytes>>,
-        limit: Duration,
-    ) -> BoxFuture<'a, io::Result<Response<Bytes>>> {
-        Box::pin(self.cluster.peers.request_within(limit, to.id, &to.address, request))
+    fn to_peer<'a>(&'a self, member: &'a MemberState) -> Channel<'a> {
+        self.cluster.peers.to(member.id, &member.address)
     }
 
     fn request_own(&self, body: Bytes) -> BoxFuture<'_, anyhow::Result<State>> {

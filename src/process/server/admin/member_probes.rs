@@ -2,21 +2,23 @@
 
 use std::net::SocketAddr;
 
-use bytes::Bytes;
 use coracle_apimachinery::status::Status;
+use coracle_common::endpoint::Endpoint;
 use coracle_common::findings::Finding;
+use coracle_common::routes::Route;
 use coracle_raft::MembershipStatus;
 use coracle_status::member_health::{
     Health, MemberHealth, MemberView, Role, clock_offset, date_of, no_leader, removed,
 };
-use http::{Request, StatusCode};
-use http_body_util::Full;
+use http::StatusCode;
 use jiff::Timestamp;
 
 use super::members;
 use crate::cluster::Cluster;
 use crate::nat::listing::Reach;
 use crate::peering;
+
+const READINESS: Endpoint<(), ()> = Endpoint::new(Route::health("/readyz"));
 
 /// Probes all servers. None is the leader unless a majority confirms it now.
 pub(super) async fn collect(cluster: &Cluster) -> Vec<MemberHealth> {
@@ -67,8 +69,7 @@ async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
         ip if !ip.is_unspecified() && cluster.is_alone() => SocketAddr::new(ip, cluster.address.port).to_string(),
         _ => member.address.trim_start_matches("https://").to_owned(),
     };
-    let request = Request::get("/readyz").header("host", "kubernetes").body(Full::new(Bytes::new()));
-    let (Some(id), Ok(request)) = (coracle_raft::id_text::from_text(&member.id), request) else {
+    let Some(id) = coracle_raft::id_text::from_text(&member.id) else {
         return MemberHealth::new(member, Health::Other("unknown".to_owned()));
     };
     // It refuses its own certificate too, since the original may have the same ID.
@@ -77,8 +78,8 @@ async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
         return MemberHealth { version, ..MemberHealth::new(member, health) };
     }
     let sent = Timestamp::now().as_second();
-    let readiness = Box::pin(cluster.peers.request(id, &address, request));
-    let (response, state) = tokio::join!(readiness, Box::pin(peering::state_of(cluster, id, &address)));
+    let readiness = READINESS.call.exchange(cluster.peers.to(id, &address));
+    let (response, state) = tokio::join!(readiness, peering::STATE.send(cluster.peers.to(id, &address)));
     let response = match response {
         Ok(response) => response,
         Err(error) => return MemberHealth::new(member, Health::Unreachable(error.to_string())),

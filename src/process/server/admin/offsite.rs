@@ -14,11 +14,12 @@ use coracle_backup::offsite::options::Options;
 use coracle_backup::offsite::record::{OffsiteView, own_view};
 use coracle_backup::retention::Policy;
 use coracle_backup::snapshots::Snapshot;
+use coracle_common::endpoint::Endpoint;
+use coracle_common::routes;
 use coracle_http::server::respond;
 use coracle_status::member_health::MemberHealth;
 use futures::FutureExt;
-use http::{Request, Response, StatusCode};
-use http_body_util::Full;
+use http::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
 
 use super::Admin;
@@ -26,8 +27,8 @@ use crate::cluster::Cluster;
 use crate::recovery::{survey, verify};
 use crate::{RestartAction, encryption, reset};
 
-/// Where servers request each other's [`OffsiteView`].
-pub const PEER_PATH: &str = "/coracle/v1/peer/offsite";
+/// None from a server that does not upload.
+pub(crate) const VIEW: Endpoint<(), Option<OffsiteView>> = Endpoint::new(routes::PEER_OFFSITE);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The copies that were affected, or the error message.
@@ -151,10 +152,7 @@ pub(super) async fn collect(cluster: &Cluster, members: &[MemberHealth]) -> Vec<
         async move {
             let id = coracle_raft::id_text::from_text(&member.id);
             let id = id.filter(|id| is_reachable && *id != cluster.node.id())?;
-            let request = Request::get(PEER_PATH).header("host", "kubernetes").body(Full::default()).ok()?;
-            let response = cluster.peers.request(id, member.address.trim_start_matches("https://"), request).await;
-            let response = response.ok().filter(|response| response.status() == StatusCode::OK)?;
-            serde_json::from_slice::<Option<OffsiteView>>(response.body()).ok()?
+            VIEW.send(cluster.peers.to(id, member.address.trim_start_matches("https://"))).await.ok()?
         }
     };
     let peers = futures::future::join_all(members.iter().map(of_peer)).await;

@@ -9,24 +9,23 @@ use std::time::Duration;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::transport::protocols::{self, UnauthenticatedHandler};
+use coracle_common::endpoint::Endpoint;
+use coracle_common::routes;
 use coracle_http::server::respond;
 use coracle_network::announce::floating::Report;
 use coracle_raft::MemberState;
 use futures::future::FutureExt;
-use http::{Method, Request, Response, StatusCode};
-use http_body_util::Full;
+use http::{Method, Response, StatusCode};
 
 use super::ApiAddresses;
 use crate::cluster::Cluster;
 use crate::startup::Readiness;
 
-/// The prefix of the paths. It extends [`crate::peering::PREFIX`], so its handler must be registered first.
-pub const PREFIX: &str = "/coracle/v1/peer/api-address/";
-/// With the interval of renewals, this bounds the time until a silent holder is replaced.
-const RENEW_TIMEOUT: Duration = Duration::from_millis(800);
-const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// With the interval of renewals, the deadline bounds the time until a silent holder is replaced.
+const RENEW: Endpoint<(), Report> = Endpoint::new(routes::PEER_RENEW_API_ADDRESS).within(Duration::from_millis(800));
+const INSPECT: Endpoint<(), Report> = Endpoint::new(routes::PEER_API_ADDRESS).within(Duration::from_secs(2));
 
-/// The handler of [`PREFIX`].
+/// Its path extends [`routes::PEER_PREFIX`], so it must be registered before the handler of that.
 pub fn handler(addresses: ApiAddresses, cluster: Cluster, readiness: Readiness) -> UnauthenticatedHandler {
     let handler = Arc::new(Handler { addresses, cluster, readiness });
     Arc::new(move |request, certificate, _| {
@@ -47,7 +46,8 @@ impl Handler {
     async fn respond(&self, peer: Option<u64>, method: &Method, path: &str) -> Result<Response<Body>, Status> {
         let is_member = |id: &u64| self.cluster.node.members().iter().any(|member| member.id == *id);
         let peer = peer.filter(is_member).ok_or_else(Status::unauthorized)?;
-        let address = path.strip_prefix(PREFIX).and_then(|ip| self.addresses.get(ip.parse().ok()?));
+        let address =
+            path.strip_prefix(routes::PEER_API_ADDRESS.prefix()).and_then(|ip| self.addresses.get(ip.parse().ok()?));
         let unknown = || Status::new(StatusCode::NOT_FOUND, "NotFound", "this server has no such API address");
         let address = address.ok_or_else(unknown)?;
         let report = match *method {
@@ -62,8 +62,7 @@ impl Handler {
             Method::PUT => address.renew().await,
             _ => return Err(Status::method_not_allowed()),
         };
-        let report = serde_json::to_string(&report).map_err(Status::internal)?;
-        Ok(respond(StatusCode::OK, "application/json", report.into()))
+        INSPECT.respond(&report)
     }
 
     fn is_ready(&self) -> bool {
@@ -73,17 +72,10 @@ impl Handler {
 
 /// Renews the lease of another server; none if it refuses or does not respond.
 pub(super) async fn renew(cluster: &Cluster, member: &MemberState, ip: IpAddr) -> Option<Report> {
-    request(cluster, member, Method::PUT, ip, RENEW_TIMEOUT).await
+    RENEW.at(ip).send(cluster.peers.to(member.id, &member.address)).await.ok()
 }
 
 /// The state of the address on another server; none if it does not respond.
 pub(super) async fn inspect(cluster: &Cluster, member: &MemberState, ip: IpAddr) -> Option<Report> {
-    request(cluster, member, Method::GET, ip, INSPECT_TIMEOUT).await
-}
-
-async fn request(cluster: &Cluster, to: &MemberState, method: Method, ip: IpAddr, timeout: Duration) -> Option<Report> {
-    let request = Request::builder().method(method).uri(format!("{PREFIX}{ip}")).header("host", "kubernetes");
-    let exchange = cluster.peers.request(to.id, &to.address, request.body(Full::default()).ok()?);
-    let response = tokio::time::timeout(timeout, exchange).await.ok()?.ok()?;
-    serde_json::from_slice(response.body()).ok().filter(|_| response.status() == StatusCode::OK)
+    INSPECT.at(ip).send(cluster.peers.to(member.id, &member.address)).await.ok()
 }

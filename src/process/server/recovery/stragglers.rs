@@ -36,13 +36,11 @@ pub(super) async fn recall(cluster: &Cluster, own: &Lineage, peers: &[Lineage], 
             if let Err(status) = cluster.admit(member, true).await {
                 tracing::debug!(address, error = status.message(), "failed to admit a former server");
             }
-        } else if peer.has_member(&own.server.id)
-            && announced.iter().filter(|it| *it == id).count() < MAX_ANNOUNCEMENTS
-            && let Some(request) = peering::announcement(&own.server)
+        } else if peer.has_member(&own.server.id) && announced.iter().filter(|it| *it == id).count() < MAX_ANNOUNCEMENTS
         {
             announced.push(id.clone());
-            if let Err(error) = cluster.peers.request(member.id, address, request).await {
-                tracing::debug!(address, %error, "a former server is unreachable");
+            if let Err(error) = peering::ANNOUNCE.with(&own.server).send(cluster.peers.to(member.id, address)).await {
+                tracing::debug!(address, %error, "failed to announce this server to a former one");
             }
         }
     }

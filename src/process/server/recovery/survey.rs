@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_common::endpoint::{Endpoint, SILENCE};
+use coracle_common::routes;
 use coracle_raft::id_text::to_text;
-use http::Request;
-use http_body_util::Full;
 use serde::{Deserialize, Serialize};
 
 use super::client_writes::{self, LastWrite};
@@ -20,8 +20,7 @@ use crate::keys::Keyring;
 use crate::peers::{Destination, Peers};
 use crate::settings;
 
-/// Where servers request each other's [`Lineage`].
-pub(crate) const PEER_PATH: &str = "/coracle/v1/peer/lineage";
+pub(crate) const LINEAGE: Endpoint<(), Lineage> = Endpoint::new(routes::PEER_LINEAGE);
 /// With this query the response does not wait for a leader.
 const UNCONFIRMED: &str = "unconfirmed";
 /// With this query the caller waits up to [`MAX_SLACK`] longer for a slow majority.
@@ -109,28 +108,22 @@ pub(crate) fn confirm_timeout(query: Option<&str>, slack: Duration) -> Option<Du
 
 /// The responses of the servers at these addresses.
 pub(crate) async fn collect(peers: &Peers, addresses: &[SocketAddr]) -> Vec<Lineage> {
-    request_all(peers, addresses, PEER_PATH, Duration::ZERO).await
+    request_all(peers, addresses, || LINEAGE).await
 }
 
 /// As [`collect`], for a decision that must not mistake a slow majority for none.
 pub(super) async fn collect_with_slack(peers: &Peers, addresses: &[SocketAddr]) -> Vec<Lineage> {
-    request_all(peers, addresses, &format!("{PEER_PATH}?{WITH_SLACK}"), MAX_SLACK).await
+    request_all(peers, addresses, || LINEAGE.query(WITH_SLACK).following_link(SILENCE + MAX_SLACK, Duration::MAX)).await
 }
 
-async fn request_all(peers: &Peers, addresses: &[SocketAddr], target: &str, wait: Duration) -> Vec<Lineage> {
-    let requests = addresses.iter().map(|address| Box::pin(request(peers, Destination::any(*address), target, wait)));
+async fn request_all(peers: &Peers, addresses: &[SocketAddr], endpoint: fn() -> Endpoint<(), Lineage>) -> Vec<Lineage> {
+    let requests = addresses.iter().map(|address| endpoint().send(peers.at(Destination::any(*address))));
     futures::future::join_all(requests).await.into_iter().flatten().collect()
 }
 
 /// The response of one server, whose `is_active` may be outdated.
 pub(super) async fn unconfirmed(peers: &Peers, to: Destination) -> Option<Lineage> {
-    Box::pin(request(peers, to, &format!("{PEER_PATH}?{UNCONFIRMED}"), Duration::ZERO)).await
-}
-
-async fn request(peers: &Peers, to: Destination, target: &str, wait: Duration) -> Option<Lineage> {
-    let request = Request::get(target).header("host", "kubernetes").body(Full::default()).ok()?;
-    let response = peers.request_waiting(wait, to, request).await.ok()?;
-    serde_json::from_slice(response.body()).ok()
+    LINEAGE.query(UNCONFIRMED).send(peers.at(to)).await.ok()
 }
 
 pub(crate) fn addresses(members: &[Member]) -> Vec<SocketAddr> {

@@ -77,7 +77,7 @@ pub async fn servers(cluster: &Cluster, keys: &ClusterKeys, revision: u64) -> Ve
     let ask = |member: coracle_raft::MemberState| async move {
         let progress = match member.id == cluster.node.id() {
             true => judge(cluster.keyring.state()),
-            false => match peering::state_of(cluster, member.id, &member.address).await {
+            false => match peering::STATE.send(cluster.peers.to(member.id, &member.address)).await {
                 Ok(state) => judge(state.keys),
                 Err(_) => Progress::Away,
             },
