@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use coracle_alerts::heartbeat::Heartbeat;
-use coracle_alerts::{Format, Receiver, Tested};
+use coracle_alerts::{Format, Receiver};
 use coracle_http::tls::{self, Trust};
-use coracle_server::admin::PREFIX;
-use http::Method;
+use coracle_server::admin::endpoints;
 
 use super::client::{Client, Instance, print_line};
 use super::node::secret;
@@ -132,11 +131,11 @@ impl AlertArgs {
 
 /// Runs the command.
 pub fn run(args: &AlertCommandArgs) -> anyhow::Result<ExitCode> {
-    let (path, sent) = match args.action {
-        Action::Test => ("test", "a test alert"),
-        Action::Heartbeat => ("heartbeat", "a heartbeat"),
+    let (endpoint, sent) = match args.action {
+        Action::Test => (endpoints::ALERTS_TEST, "a test alert"),
+        Action::Heartbeat => (endpoints::ALERTS_HEARTBEAT, "a heartbeat"),
     };
-    let tested: Tested = Client::open(&args.instance)?.call(Method::POST, &format!("{PREFIX}alerts/{path}"), &())?;
+    let tested = Client::open(&args.instance)?.invoke(endpoint)?;
     print_line(format_args!("{} has accepted {sent}", tested.receiver));
     Ok(ExitCode::SUCCESS)
 }

@@ -7,10 +7,9 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use coracle_node::lock::DataDirLock;
-use coracle_server::admin::PREFIX;
 use coracle_server::admin::certificates::stored;
+use coracle_server::admin::endpoints;
 use coracle_status::certificates::{CertificateState, CertificateView};
-use http::Method;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -49,7 +48,6 @@ pub enum CertificateCommand {
 /// Runs the command; `check` fails when one has ended.
 pub fn run(args: CertificateArgs) -> anyhow::Result<ExitCode> {
     let data_dir = &args.instance.data_dir;
-    let path = format!("{PREFIX}certificates");
     let mut all: Vec<CertificateView> = match args.command {
         CertificateCommand::RotateCa(rotate) => return rotate_ca::run(&args.instance, &rotate),
         CertificateCommand::Check if is_agent(data_dir) => {
@@ -66,10 +64,8 @@ pub fn run(args: CertificateArgs) -> anyhow::Result<ExitCode> {
             super::terminal::print_error("no server is running; it renews all but the CAs when it starts");
             stored(data_dir)
         }
-        CertificateCommand::Check => Client::open(&args.instance)?.call(Method::GET, &path, &())?,
-        CertificateCommand::Rotate => {
-            Client::open(&args.instance)?.call(Method::POST, &format!("{path}/rotate"), &())?
-        }
+        CertificateCommand::Check => Client::open(&args.instance)?.invoke(endpoints::CERTIFICATES)?,
+        CertificateCommand::Rotate => Client::open(&args.instance)?.invoke(endpoints::CERTIFICATES_ROTATE)?,
     };
     all.extend(of_agent(data_dir));
     print(&all);

@@ -14,12 +14,14 @@ use clap::Args;
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::client::{self, Exchange, Target};
 use coracle_auth::jwt;
+use coracle_common::endpoint::Endpoint;
 use coracle_common::join::CaHash;
 use coracle_http::client::{Http1Options, http1_once};
 use coracle_http::kubeconfig::KubeconfigError;
 use coracle_http::kubeconfig_file::first_entries;
 use coracle_node::lock::{DataDirLock, pid_file};
 use coracle_node::restart_notice;
+use coracle_server::admin::endpoints;
 use coracle_server::admin_kubeconfig;
 use http::{Method, Request, Response, header};
 use http_body_util::{BodyExt, Limited};
@@ -161,12 +163,22 @@ impl Client {
     /// # Errors
     /// As [`Client::call`].
     pub fn time(&self) -> anyhow::Result<jiff::Timestamp> {
-        self.call(Method::GET, &format!("{}time", coracle_server::admin::PREFIX), &())
+        self.invoke(endpoints::TIME)
     }
 
     /// Hash of the CA as tokens carry it.
     pub fn ca_hash(&self) -> CaHash {
         CaHash::of_pem(&self.ca)
+    }
+
+    /// One request to a route of Coracle's own. It has this client's deadline, since a user may wait for minutes.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub fn invoke<T: DeserializeOwned>(&self, endpoint: Endpoint<(), T>) -> anyhow::Result<T> {
+        let (head, body) = endpoint.call.into_request()?.into_parts();
+        let response = self.send_bytes(head.method, &head.uri.to_string(), body)?;
+        serde_json::from_slice(&response).context("parse the server's response")
     }
 
     /// One request with a JSON body (`null`: none) and a JSON answer.
@@ -182,9 +194,12 @@ impl Client {
     /// # Errors
     /// As [`Client::call`].
     pub fn send(&self, method: Method, path: &str, body: &impl Serialize) -> anyhow::Result<Bytes> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let body = serde_json::to_value(body)?;
-        let body = if body.is_null() { Bytes::new() } else { Bytes::from(body.to_string()) };
+        self.send_bytes(method, path, if body.is_null() { Bytes::new() } else { body.to_string().into() })
+    }
+
+    fn send_bytes(&self, method: Method, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(self.exchange(method, path, body))
     }
 

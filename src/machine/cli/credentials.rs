@@ -27,9 +27,8 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
 use coracle_auth::identity::SYSTEM_MASTERS;
 use coracle_auth::pki::{files, user_tokens};
-use coracle_server::admin::PREFIX;
+use coracle_server::admin::endpoints;
 use coracle_server::kubeconfigs::{Credential, IssueRequest, Issued, RevokeRequest, Revoked, TLS_SERVER_NAME};
-use http::Method;
 
 use self::merge::{Before, Destination, Merged, Target};
 use super::client::{Client, Instance, Output, age, print_line, print_table};
@@ -136,7 +135,7 @@ fn issue_request(args: KubeconfigArgs) -> IssueRequest {
 }
 
 fn issue(client: &Client, request: &IssueRequest) -> anyhow::Result<Issued> {
-    client.call(Method::POST, &format!("{PREFIX}kubeconfigs"), request)
+    client.invoke(endpoints::ISSUE_KUBECONFIG.with(request))
 }
 
 fn print(client: &Client, request: &IssueRequest) -> anyhow::Result<()> {
@@ -220,7 +219,7 @@ fn notes(issued: &Issued, is_default_server: bool) -> Vec<String> {
 }
 
 fn valid_credentials(client: &Client) -> anyhow::Result<Vec<Credential>> {
-    client.call(Method::GET, &format!("{PREFIX}kubeconfigs"), &())
+    client.invoke(endpoints::KUBECONFIGS)
 }
 
 fn list(client: &Client, output: Output) -> anyhow::Result<()> {
@@ -247,7 +246,7 @@ fn revoke(client: &Client, request: &RevokeRequest) -> anyhow::Result<()> {
 }
 
 fn send_revocation(client: &Client, request: &RevokeRequest) -> anyhow::Result<Revoked> {
-    client.call(Method::POST, &format!("{PREFIX}kubeconfigs/revoke"), request)
+    client.invoke(endpoints::KUBECONFIGS_REVOKE.with(request))
 }
 
 /// An ID, or the ID in a whole token. Other text may be a damaged token, and is not repeated.

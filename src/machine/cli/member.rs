@@ -4,11 +4,10 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand, ValueEnum};
 use coracle_raft::state_hash::{MemberHash, Outcome, Verdict};
-use coracle_server::admin::PREFIX;
+use coracle_server::admin::endpoints;
 use coracle_server::cluster::{Member, remembered};
 use coracle_server::divergence::ComparisonView;
 use coracle_status::member_health::MemberView;
-use http::Method;
 
 use super::client::{Client, Instance, Output, print_line, print_table};
 use super::member_recovery;
@@ -92,21 +91,22 @@ pub fn run(args: MemberArgs) -> anyhow::Result<ExitCode> {
         MemberCommand::Takeover { force } => member_recovery::takeover(&args.instance, force)?,
         MemberCommand::Locate { addresses } => member_recovery::locate(&args.instance.data_dir, &addresses)?,
         MemberCommand::Keep { side } => {
-            let (name, effect) = match side {
-                Side::Majority => {
-                    ("majority", "This server now rejoins the majority, with any that followed its reset.")
-                }
-                Side::Reset => ("reset", "The former servers now join this one."),
+            let (endpoint, effect) = match side {
+                Side::Majority => (
+                    endpoints::KEEP_MAJORITY,
+                    "This server now rejoins the majority, with any that followed its reset.",
+                ),
+                Side::Reset => (endpoints::KEEP_RESET, "The former servers now join this one."),
             };
-            client()?.call::<serde_json::Value>(Method::POST, &format!("{PREFIX}keep/{name}"), &())?;
+            client()?.invoke(endpoint)?;
             print_line(format_args!("{effect} Each saves its state as a before-rejoin snapshot first."));
         }
         MemberCommand::List { output } => {
-            let members: Vec<MemberView> = client()?.call(Method::GET, &format!("{PREFIX}members"), &())?;
+            let members = client()?.invoke(endpoints::MEMBERS)?;
             print(&members, output, true)?;
         }
         MemberCommand::Hash { output } => {
-            let view: ComparisonView = client()?.call(Method::POST, &format!("{PREFIX}state-hash"), &())?;
+            let view = client()?.invoke(endpoints::STATE_HASH)?;
             match output {
                 Output::Json => super::terminal::print_json(&view)?,
                 Output::Table => print_hashes(&view),
@@ -116,8 +116,7 @@ pub fn run(args: MemberArgs) -> anyhow::Result<ExitCode> {
             }
         }
         MemberCommand::Remove { member } => {
-            let path = format!("{PREFIX}members/{member}");
-            let left: Vec<MemberView> = client()?.call(Method::DELETE, &path, &())?;
+            let left = client()?.invoke(endpoints::REMOVE_MEMBER.at(&member))?;
             let servers = if left.len() == 1 { "server is" } else { "servers are" };
             print_line(format_args!(
                 "removed {member}; {} {servers} left. If its node is gone too: kubectl delete node {member}",

@@ -9,9 +9,8 @@ use coracle_common::hardware::Fingerprint;
 use coracle_common::server_hints;
 use coracle_node::lock::DataDirLock;
 use coracle_raft::Takeover;
-use coracle_server::admin::PREFIX;
+use coracle_server::admin::endpoints;
 use coracle_server::settings::db;
-use http::Method;
 
 use super::agent_status;
 use super::client::{Client, Instance, print_line};
@@ -25,7 +24,7 @@ pub fn takeover(instance: &Instance, force: bool) -> anyhow::Result<()> {
     if !db.join("wal").try_exists().with_context(|| format!("read {}", db.display()))? {
         bail!("--data-dir {:?} holds no server: run this command on the server that takes over", data_dir.display());
     }
-    let problem = || Client::open(instance)?.call::<Option<Finding>>(Method::GET, &format!("{PREFIX}holder"), &());
+    let problem = || Client::open(instance)?.invoke(endpoints::HOLDER);
     let is_running = || DataDirLock::holder(data_dir).is_some();
     if is_running() && matches!(problem(), Ok(None)) {
         print_line("This server already holds its identity; nothing was changed.");

@@ -9,9 +9,9 @@ use anyhow::{anyhow, bail, ensure};
 use coracle_images::registry::Registries;
 use coracle_node::NodeSettings;
 use coracle_server::Settings;
-use coracle_server::admin::PREFIX;
+use coracle_server::admin::endpoints;
 use coracle_server::admin::next_start::NextStart;
-use http::{Method, StatusCode};
+use http::StatusCode;
 
 use super::client::{Client, Instance, Refused};
 use crate::configuration::Checked;
@@ -63,12 +63,11 @@ fn check_output(flag: &str, path: &Path) -> anyhow::Result<()> {
 
 /// A server that is older, starting or unreachable has no objection.
 fn check_with_server(settings: &Settings) -> anyhow::Result<()> {
-    let (instance, next) = (Instance { data_dir: settings.data_dir.clone(), config: None }, NextStart::of(settings));
+    let instance = Instance { data_dir: settings.data_dir.clone(), config: None };
+    let request = endpoints::NEXT_START.with(&NextStart::of(settings));
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        let path = format!("{PREFIX}next-start");
-        sender
-            .send(Client::open(&instance).and_then(|client| client.without_waiting().send(Method::POST, &path, &next)))
+        sender.send(Client::open(&instance).and_then(|client| client.without_waiting().invoke(request)))
     });
     let error = receiver.recv_timeout(SERVER_TIMEOUT).ok().and_then(Result::err);
     match error.as_ref().and_then(|error| error.downcast_ref::<Refused>()) {

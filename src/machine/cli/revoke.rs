@@ -4,9 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use coracle_apimachinery::names;
-use coracle_server::admin::PREFIX;
-use coracle_server::revocation::Revoked;
-use http::Method;
+use coracle_server::admin::endpoints;
 
 use super::client::{Client, Instance, print_line};
 
@@ -16,7 +14,7 @@ pub fn run(instance: &Instance, name: &str) -> anyhow::Result<ExitCode> {
         bail!("{name:?} is not a node name: `kubectl get nodes` lists them");
     }
     let client = Client::open(instance)?;
-    let revoked: Revoked = client.call(Method::POST, &format!("{PREFIX}nodes/{name}/revoke"), &())?;
+    let revoked = client.invoke(endpoints::REVOKE_NODE.at(name))?;
     print_line(format_args!(
         "Node {name} is revoked: its certificates, its node secret and its pods' tokens are invalid."
     ));

@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use clap::Args;
 use coracle_auth::pki::rotation::{Phase, Progress};
-use coracle_server::admin::PREFIX;
+use coracle_server::admin::endpoints;
 use coracle_server::rotation::Request;
 use coracle_status::rotation::{Follower, Kind, RotationView};
-use http::Method;
 
 use super::agent_status::is_agent;
 use super::client::{Client, Instance, Output, age, print_line, print_table};
@@ -44,8 +43,7 @@ pub fn run(instance: &Instance, args: &RotateCaArgs) -> anyhow::Result<ExitCode>
     if is_agent(&instance.data_dir) {
         bail!("this is the data directory of an agent: run this command on a server");
     }
-    let path = format!("{PREFIX}certificates/rotation");
-    let before: RotationView = Client::open(instance)?.call(Method::GET, &path, &())?;
+    let before = Client::open(instance)?.invoke(endpoints::ROTATION)?;
     if args.status {
         match args.output {
             Output::Json => super::terminal::print_json(&before)?,
@@ -54,23 +52,23 @@ pub fn run(instance: &Instance, args: &RotateCaArgs) -> anyhow::Result<ExitCode>
         return Ok(ExitCode::SUCCESS);
     }
     let request = Request { trust_old_for: args.trust_old_for.map(|time| time.as_secs()), now: args.now };
-    let _: RotationView = Client::open(instance)?.call(Method::POST, &path, &request)?;
+    Client::open(instance)?.invoke(endpoints::BEGIN_ROTATION.with(&request))?;
     print_line(
         "Replacing the cluster's CAs, service account key and sealing key. Nothing restarts, and the rotation continues if this command exits.",
     );
     let signed = before.phase != Some(Phase::Issue);
-    watch(instance, &path, before.generation + u64::from(signed))?;
+    watch(instance, before.generation + u64::from(signed))?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Shows progress until nothing more will change soon.
-fn watch(instance: &Instance, path: &str, generation: u64) -> anyhow::Result<()> {
+fn watch(instance: &Instance, generation: u64) -> anyhow::Result<()> {
     let begin = Instant::now();
     let (mut shown, mut settled) = (String::new(), None);
     while begin.elapsed() < WATCH_TIMEOUT {
         std::thread::sleep(POLL_INTERVAL);
         // The credential is read anew each time: it is replaced too.
-        let view = Client::open(instance).and_then(|client| client.call::<RotationView>(Method::GET, path, &()));
+        let view = Client::open(instance).and_then(|client| client.invoke(endpoints::ROTATION));
         let Ok(view) = view else { continue };
         let line = summary(&view);
         if line != shown {

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use clap::{Args, Subcommand};
-use coracle_server::admin::PREFIX;
+use coracle_common::endpoint::Endpoint;
+use coracle_server::admin::endpoints;
 use coracle_server::encryption::EncryptionStatus;
-use http::Method;
 
 use super::client::{Client, Instance, Output, print_line};
 
@@ -50,9 +50,9 @@ pub fn run(args: &SecretsEncryptArgs) -> anyhow::Result<ExitCode> {
                 print_line(format_args!("This server's cluster.key is encrypted with the KMS key {key:?}"));
             }
         }
-        Action::RotateKeys => change(&client, "rotate-keys")?,
+        Action::RotateKeys => change(&client, endpoints::SECRETS_ENCRYPT_ROTATE_KEYS)?,
         Action::Enable => {
-            change(&client, "enable")?;
+            change(&client, endpoints::SECRETS_ENCRYPT_ENABLE)?;
             print_line(
                 "Data written before encryption remains readable in earlier snapshots, and in the servers' files until it is \
                  overwritten: change those Secrets if that matters.",
@@ -63,7 +63,7 @@ pub fn run(args: &SecretsEncryptArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn status(client: &Client) -> anyhow::Result<EncryptionStatus> {
-    client.call(Method::GET, &format!("{PREFIX}secrets-encrypt"), &())
+    client.invoke(endpoints::SECRETS_ENCRYPT)
 }
 
 fn summary(status: &EncryptionStatus) -> String {
@@ -76,8 +76,8 @@ fn summary(status: &EncryptionStatus) -> String {
     }
 }
 
-fn change(client: &Client, action: &str) -> anyhow::Result<()> {
-    let _: serde_json::Value = client.call(Method::POST, &format!("{PREFIX}secrets-encrypt/{action}"), &())?;
+fn change(client: &Client, action: Endpoint<(), ()>) -> anyhow::Result<()> {
+    client.invoke(action)?;
     let (mut shown, mut changed) = (String::new(), Instant::now());
     while changed.elapsed() < STALL_TIMEOUT {
         let status = status(client);

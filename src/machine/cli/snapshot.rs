@@ -14,9 +14,8 @@ use coracle_backup::offsite::options::{Key, Options};
 use coracle_backup::snapshots::{self, Snapshot};
 use coracle_backup::{offsite, stopped};
 use coracle_node::lock::DataDirLock;
-use coracle_server::admin::offsite::{OffsiteRequest, Operation, Outcome};
-use coracle_server::admin::{PREFIX, SnapshotRequest};
-use http::Method;
+use coracle_server::admin::offsite::{OffsiteRequest, Operation};
+use coracle_server::admin::{SnapshotRequest, endpoints};
 use serde::de::DeserializeOwned;
 
 use super::client::{Client, Instance, Output, print_line, print_table};
@@ -116,7 +115,7 @@ impl Invocation {
 
     /// A server that waits at its start holds the directory, but serves nothing.
     fn responds(&self) -> bool {
-        let request = |client: Client| client.without_waiting().send(Method::GET, &format!("{PREFIX}members"), &());
+        let request = |client: Client| client.without_waiting().invoke(endpoints::MEMBERS);
         self.is_running() && Client::open(&self.instance).and_then(request).is_ok()
     }
 
@@ -127,7 +126,7 @@ impl Invocation {
     /// The snapshots in the server's directory.
     fn saved(&self) -> anyhow::Result<Vec<Snapshot>> {
         if self.responds() {
-            return Client::open(&self.instance)?.call(Method::GET, &format!("{PREFIX}snapshots"), &());
+            return Client::open(&self.instance)?.invoke(endpoints::SNAPSHOTS);
         }
         snapshots::list(&self.settings()?.dir)
     }
@@ -135,7 +134,7 @@ impl Invocation {
     fn offsite<T: DeserializeOwned>(&self, operation: Operation) -> anyhow::Result<T> {
         let request = OffsiteRequest { flags: self.flags.clone(), operation };
         let client = Client::open(&self.instance)?.without_timeout();
-        client.call::<Outcome<T>>(Method::POST, &format!("{PREFIX}snapshots/s3"), &request)?.map_err(anyhow::Error::msg)
+        client.invoke(coracle_server::admin::offsite::endpoint().with(&request))?.map_err(anyhow::Error::msg)
     }
 
     /// Only a server knows which copies are its own, so only it changes the bucket.
@@ -149,10 +148,6 @@ impl Invocation {
             _ => terminal::print_error(UNCHANGED),
         }
         Ok(Vec::new())
-    }
-
-    fn local<T: DeserializeOwned>(&self, what: &str, request: &SnapshotRequest) -> anyhow::Result<T> {
-        Client::open(&self.instance)?.call(Method::POST, &format!("{PREFIX}snapshots/{what}"), request)
     }
 
     /// Has the server run an operation in S3; the result is empty if S3 is disabled.
@@ -171,7 +166,8 @@ impl Invocation {
     fn save(&self, name: Option<String>, dir: Option<PathBuf>) -> anyhow::Result<()> {
         let dir = dir.map(std::path::absolute).transpose()?;
         let saved: Snapshot = if self.is_running() {
-            self.local("save", &SnapshotRequest { name, dir, ..SnapshotRequest::default() })?
+            let request = SnapshotRequest { name, dir, ..SnapshotRequest::default() };
+            Client::open(&self.instance)?.invoke(endpoints::SNAPSHOTS_SAVE.with(&request))?
         } else {
             let (settings, db) = (self.settings()?, self.db());
             anyhow::ensure!(
@@ -262,7 +258,7 @@ impl Invocation {
         let s3_failure = if has_yes { None } else { self.confirm_prune(keep, name.as_deref())? };
         let request = SnapshotRequest { keep, name: name.clone(), ..SnapshotRequest::default() };
         let local = print_deleted(&if self.responds() {
-            self.local("prune", &request)?
+            Client::open(&self.instance)?.invoke(endpoints::SNAPSHOTS_PRUNE.with(&request))?
         } else {
             let settings = self.settings()?;
             let (prefix, keep) = (name.as_ref().unwrap_or(&settings.name), keep.unwrap_or(settings.retention));
@@ -292,7 +288,7 @@ impl Invocation {
             return Ok(());
         }
         let local = print_deleted(&match self.responds() {
-            true => self.local("delete", &request)?,
+            true => Client::open(&self.instance)?.invoke(endpoints::SNAPSHOTS_DELETE.with(&request))?,
             false => snapshots::delete(&self.settings()?.dir, &name)?,
         });
         if local + print_deleted(&self.remote(Operation::Delete(name.clone()))?) == 0 {

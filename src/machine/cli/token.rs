@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 use coracle_apimachinery::release::stamp;
 use coracle_common::join::{Login, Token};
 use coracle_server::address::JoinUrls;
-use coracle_server::admin::PREFIX;
+use coracle_server::admin::endpoints;
 use http::Method;
 use jiff::Timestamp;
 use rand::RngExt;
@@ -82,11 +82,11 @@ pub enum TokenCommand {
 /// Runs the command.
 pub fn run(args: TokenArgs) -> anyhow::Result<ExitCode> {
     let client = Client::open(&args.instance)?;
-    client.call::<Value>(Method::GET, &format!("{PREFIX}majority"), &())?;
+    client.invoke(endpoints::MAJORITY)?;
     match args.command {
         TokenCommand::Create { ttl, description, usages, groups, print_join_command, install } => {
             // Before the token exists, so that a failure leaves none behind.
-            let url = print_join_command.then(|| client.call::<JoinUrls>(Method::GET, &format!("{PREFIX}url"), &()));
+            let url = print_join_command.then(|| client.invoke(endpoints::URL));
             let url = url.transpose()?;
             let token = create(&client, ttl, &description, &usages, &groups)?;
             match &url {
@@ -109,7 +109,7 @@ pub fn run(args: TokenArgs) -> anyhow::Result<ExitCode> {
             }
         }
         TokenCommand::Rotate => {
-            let _: Value = client.call(Method::POST, &format!("{PREFIX}tokens/rotate"), &())?;
+            client.invoke(endpoints::TOKENS_ROTATE)?;
             let server = args.instance.data_dir.join("server");
             print_line(format_args!("The join tokens have new secrets on every server of the cluster:"));
             print_line(format_args!("  servers and agents  {}", server.join("token").display()));

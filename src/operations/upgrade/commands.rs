@@ -3,25 +3,34 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coracle_apimachinery::body::Body;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
+use coracle_common::endpoint::Endpoint;
+use coracle_common::routes::{self, Route};
 use coracle_common::upgrade::protocol::MAX_TIMEOUT;
 use coracle_common::upgrade::protocol::{Request, State};
 use coracle_common::upgrade::release::Signed;
-use http::{Method, StatusCode};
+use http::{Response, StatusCode};
 use jiff::Timestamp;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::leader::support;
-use super::machines::{Machine, Machines, Observed};
+use super::machines::{Machine, Machines, Observed, Transfer};
 use super::plan::{Direction, Plan, Stored, conflict};
 use super::preflight::{self, Preflight};
 use super::step::needs_restart;
 use super::view::{MachineView, UpgradeView};
 use crate::cluster_version::{Record, Support};
+
+pub const VIEW: Endpoint<(), UpgradeView> = Endpoint::new(routes::UPGRADE);
+pub const MACHINES: Endpoint<(), UpgradeView> = Endpoint::new(routes::UPGRADE_MACHINES);
+pub const CHECK: Endpoint<Proposal, Preflight> = Endpoint::new(routes::UPGRADE_CHECK);
+pub const COPY: Endpoint<Transfer, u64> = Endpoint::new(routes::UPGRADE_COPY);
+pub const BEGIN: Endpoint<Proposal, UpgradeView> = Endpoint::new(routes::UPGRADE_BEGIN);
+pub const ROLLBACK: Endpoint<(), UpgradeView> = Endpoint::new(routes::UPGRADE_ROLLBACK);
+pub const FINALIZE: Endpoint<(), UpgradeView> = Endpoint::new(routes::UPGRADE_FINALIZE);
 
 /// The shortest trial, in seconds.
 const MIN_TIMEOUT: u64 = 10;
@@ -40,35 +49,27 @@ pub struct Proposal {
     pub rollback_window: u64,
 }
 
-/// Serves the path below `upgrade`.
+/// Serves the routes of upgrades.
 ///
 /// # Errors
 /// 409 with the reason when the cluster's state does not permit the request; 503 without a leader.
-pub async fn serve(machines: &Machines, method: &Method, path: &[&str], body: &[u8]) -> Result<Value, Status> {
+pub async fn serve(machines: &Machines, route: Route, body: &[u8]) -> Result<Response<Body>, Status> {
     let node = &machines.node;
     let mut observed = Vec::new();
-    match (method, path) {
-        (&Method::GET, []) => {}
-        (&Method::GET, ["machines"]) => observed = machines.observe(machines.all()?, |_| Request::State).await,
-        (&Method::POST, ["check"]) => {
-            return json(&check(machines, &Stored::read_latest(node).await?, &parse(body)?).await?.0);
+    match route {
+        routes::UPGRADE => {}
+        routes::UPGRADE_MACHINES => observed = machines.observe(machines.all()?, |_| Request::State).await,
+        routes::UPGRADE_CHECK => {
+            return CHECK.respond(&check(machines, &Stored::read_latest(node).await?, &CHECK.decode(body)?).await?.0);
         }
-        (&Method::POST, ["copy"]) => return json(&machines.copy(&parse(body)?).await?),
-        (&Method::POST, ["begin"]) => begin(machines, parse(body)?).await?,
-        (&Method::POST, ["rollback"]) => rollback(machines).await?,
-        (&Method::POST, ["finalize"]) => finalize(machines).await?,
+        routes::UPGRADE_COPY => return COPY.respond(&machines.copy(&COPY.decode(body)?).await?),
+        routes::UPGRADE_BEGIN => begin(machines, BEGIN.decode(body)?).await?,
+        routes::UPGRADE_ROLLBACK => rollback(machines).await?,
+        routes::UPGRADE_FINALIZE => finalize(machines).await?,
         _ => return Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "unknown administration endpoint")),
     }
-    let stored = if method == Method::GET { Stored::read(node)? } else { Stored::read_latest(node).await? };
-    json(&UpgradeView { machines: observed.iter().map(MachineView::of).collect(), ..UpgradeView::of(&stored) })
-}
-
-fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {
-    serde_json::from_slice(body).map_err(|error| Status::bad_request(format!("invalid request body: {error}")))
-}
-
-fn json(value: &impl Serialize) -> Result<Value, Status> {
-    serde_json::to_value(value).map_err(Status::internal)
+    let stored = if route.method == "GET" { Stored::read(node)? } else { Stored::read_latest(node).await? };
+    VIEW.respond(&UpgradeView { machines: observed.iter().map(MachineView::of).collect(), ..UpgradeView::of(&stored) })
 }
 
 fn require_finished(stored: &Stored) -> Result<(), Status> {

@@ -10,6 +10,7 @@ use coracle_apimachinery::status::Status;
 use coracle_apiserver::ApiServer;
 use coracle_auth::Identity;
 use coracle_auth::identity::SYSTEM_MASTERS;
+use coracle_common::routes;
 use coracle_raft::Node;
 use coracle_system_controllers::api_endpoints::{self, Absence};
 use futures::future::{BoxFuture, FutureExt};
@@ -65,7 +66,7 @@ pub(crate) fn serve(api: &ApiServer, request: Request<Body>) -> BoxFuture<'stati
         "/readyz" => request.extensions().get::<Identity>().is_some_and(is_peer),
         "/livez" | "/version" | "/metrics" => true,
         path => {
-            path.strip_prefix(crate::admin::PREFIX).is_some_and(|it| !NEED_NODES.iter().any(|no| it.starts_with(no)))
+            path.strip_prefix(routes::ADMIN_PREFIX).is_some_and(|it| !NEED_NODES.iter().any(|no| it.starts_with(no)))
         }
     };
     if is_served {

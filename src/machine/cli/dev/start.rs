@@ -8,8 +8,7 @@ use coracle_dev::control::{NodeState, NodeStatus, Request, Status};
 use coracle_dev::folder::{Cluster, Clusters, tail};
 use coracle_dev::lifecycle::Locked;
 use coracle_dev::spec::{Role, Spec};
-use coracle_server::admin::PREFIX;
-use coracle_status::member_health::MemberView;
+use coracle_server::admin::endpoints;
 use http::Method;
 use k8s_openapi::api::core::v1::Node;
 use nix::sys::signal::{SigSet, Signal};
@@ -142,7 +141,7 @@ fn check(cluster: &Cluster, status: &Status, goal: Goal) -> anyhow::Result<()> {
         );
     }
     if goal == Goal::NewCluster {
-        let members: Vec<MemberView> = client.call(Method::GET, &format!("{PREFIX}members"), &())?;
+        let members = client.invoke(endpoints::MEMBERS)?;
         let servers = status.nodes.iter().filter(|node| node.role == Role::Server).count();
         ensure!(members.iter().filter(|member| !member.learner).count() == servers, "a server has no vote yet");
         NEEDED_BY_PODS.iter().try_for_each(|path| client.send(Method::GET, path, &()).map(drop))?;

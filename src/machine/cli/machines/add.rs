@@ -9,9 +9,7 @@ use clap::CommandFactory;
 use coracle_apimachinery::error_chain::explain;
 use coracle_auth::expiring_secret;
 use coracle_common::join::{Login, Token};
-use coracle_server::address::JoinUrls;
-use coracle_server::admin::PREFIX;
-use http::Method;
+use coracle_server::admin::endpoints;
 
 use super::binaries::Binaries;
 use super::cluster::{self, Cluster};
@@ -145,7 +143,7 @@ impl<'a> Addition<'a> {
         if let Some(address) = &self.args.url {
             return Ok(vec![address.clone()]);
         }
-        let urls: JoinUrls = self.client.call(Method::GET, &format!("{PREFIX}url"), &())?;
+        let urls = self.client.invoke(endpoints::URL)?;
         Ok(cluster.addresses(&urls))
     }
 

@@ -12,7 +12,7 @@ use coracle_apimachinery::selector::Labels;
 use coracle_auth::node_claims;
 use coracle_common::join::CaHash;
 use coracle_server::address::JoinUrls;
-use coracle_server::admin::PREFIX;
+use coracle_server::admin::endpoints;
 use coracle_status::member_health::MemberView;
 use http::Method;
 use k8s_openapi::api::core::v1::Node;
@@ -59,7 +59,7 @@ impl Cluster {
             nodes.insert(node.metadata.name.unwrap_or_default(), summary);
             Ok(())
         })?;
-        let members = client.call(Method::GET, &format!("{PREFIX}members"), &())?;
+        let members = client.invoke(endpoints::MEMBERS)?;
         Ok(Self { authorities: authorities(data_dir)?, members, nodes })
     }
 
@@ -145,7 +145,7 @@ pub fn member_id(data_dir: &Path) -> Option<String> {
 
 /// The hash of the secret with which a node's name was claimed.
 pub fn secret_hash(client: &Client, name: &str) -> anyhow::Result<Option<String>> {
-    retry(ELECTION_TIMEOUT, || client.call(Method::GET, &format!("{PREFIX}nodes/{name}/secret-hash"), &()))
+    retry(ELECTION_TIMEOUT, || client.invoke(endpoints::SECRET_HASH.at(name)))
 }
 
 /// Repeats `request` until it succeeds, the server refuses it for good, or `timeout` has passed.

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, anyhow, ensure};
 use coracle_apimachinery::names;
-use coracle_server::admin::PREFIX;
+use coracle_common::routes;
 
 use super::binaries::Binaries;
 use super::cluster::{self, Cluster};
@@ -69,7 +69,8 @@ pub fn run(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<()> {
     if let Some(member) = cluster.member(name) {
         // The server still runs, because the change may need its vote.
         connection.report("removing the server from the members");
-        cluster::delete(&client, &format!("{PREFIX}members/{}", member.id)).context("remove the member")?;
+        cluster::delete(&client, &format!("{}{}", routes::REMOVE_MEMBER.prefix(), member.id))
+            .context("remove the member")?;
     }
     // A running kubelet would register again, and a pod that is left would run beside its replacement.
     connection.report("stopping the service");

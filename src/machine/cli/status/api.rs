@@ -120,7 +120,8 @@ impl Api<'_> {
 
     async fn overview(&self) -> anyhow::Result<ExitCode> {
         if self.namespace.is_none()
-            && let Ok(status) = self.get(&server::path(self.args.output)).await?
+            && let Ok(status) =
+                self.get(&server::endpoint(self.args.output).call.into_request()?.uri().to_string()).await?
         {
             let status = serde_json::from_slice(&status).context("parse the server's response")?;
             return server::show(&status, self.args);

@@ -3,17 +3,17 @@
 use std::process::ExitCode;
 
 use coracle_apimachinery::client::resource::segment_escape;
-use coracle_server::admin::PREFIX;
+use coracle_server::admin::endpoints;
 use coracle_status::failover::{Affected, Outage};
-use http::Method;
 
 use crate::cli::client::{Client, Instance, Output, print_line, print_table};
 use crate::cli::terminal;
 
 /// `node` is empty for all.
 pub fn run(instance: &Instance, node: &str, output: Output) -> anyhow::Result<ExitCode> {
-    let path = format!("{PREFIX}outages/{}", segment_escape(node));
-    let outages: Vec<Outage> = Client::open(instance)?.call(Method::GET, path.trim_end_matches('/'), &())?;
+    let endpoint =
+        if node.is_empty() { endpoints::OUTAGES } else { endpoints::OUTAGES_OF_NODE.at(segment_escape(node)) };
+    let outages = Client::open(instance)?.invoke(endpoint)?;
     match output {
         Output::Json => terminal::print_json(&outages)?,
         Output::Table => {

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::ensure;
+use coracle_common::endpoint::Endpoint;
 use coracle_node::lock::DataDirLock;
-use coracle_server::admin::PREFIX;
+use coracle_server::admin::endpoints;
 use coracle_status::member_health::{Health, MemberHealth};
 use coracle_status::view::{OVERVIEW, StatusView};
-use http::Method;
 
 use super::verdict::Verdict;
 use super::{Detail, StatusArgs, basis, overview, paths};
@@ -21,11 +21,11 @@ pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
     show(&request(&args.instance, args.output).or_else(print_causes)?, args)
 }
 
-/// The path of the request. Only the text shows nodes and workloads.
-pub fn path(output: Output) -> String {
+/// The request. Only the text shows nodes and workloads.
+pub fn endpoint(output: Output) -> Endpoint<(), StatusView> {
     match output {
-        Output::Json => format!("{PREFIX}status"),
-        Output::Table => format!("{PREFIX}status?{OVERVIEW}=true"),
+        Output::Json => endpoints::STATUS,
+        Output::Table => endpoints::STATUS.query(&format!("{OVERVIEW}=true")),
     }
 }
 
@@ -69,7 +69,7 @@ fn request(instance: &Instance, output: Output) -> anyhow::Result<StatusView> {
     if is_server {
         require_running(&instance.data_dir)?;
     }
-    client?.without_waiting().call(Method::GET, &path(output), &())
+    client?.without_waiting().invoke(endpoint(output))
 }
 
 fn print(status: &StatusView, detail: Detail) {

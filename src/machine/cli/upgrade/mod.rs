@@ -16,17 +16,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use clap::{ArgGroup, Args};
 use coracle_apimachinery::release::stamp;
+use coracle_common::endpoint::Endpoint;
 use coracle_common::upgrade::release::Manifest;
 use coracle_node::upgrade::binaries::{Binaries, copy_verified};
 use coracle_node::upgrade::is_restarting;
-use coracle_server::admin::PREFIX;
 use coracle_upgrade::cluster_version::ROLLBACK_WINDOW;
-use coracle_upgrade::commands::Proposal;
+use coracle_upgrade::commands::{self, Proposal};
 use coracle_upgrade::machines::Transfer;
 use coracle_upgrade::preflight::Preflight;
 use coracle_upgrade::view::{MachineView, Phase, PlanView, UpgradeView};
-use http::{Method, StatusCode};
-use serde::Serialize;
+use http::StatusCode;
 use serde::de::DeserializeOwned;
 
 use self::source::Source;
@@ -93,17 +92,17 @@ pub fn run(args: &UpgradeArgs) -> anyhow::Result<ExitCode> {
     }
     if args.rollback {
         await_server(args)?;
-        return follow(args, call(instance, Method::POST, "/rollback", &())?, Phase::RolledBack);
+        return follow(args, call(instance, commands::ROLLBACK)?, Phase::RolledBack);
     }
     if args.finalize {
-        let view: UpgradeView = call(instance, Method::POST, "/finalize", &())?;
+        let view = call(instance, commands::FINALIZE)?;
         print_line(format_args!(
             "The cluster version is {}, the newest that all servers support.",
             view.cluster_version
         ));
         return Ok(ExitCode::SUCCESS);
     }
-    let view: UpgradeView = call(instance, Method::GET, "/machines", &())?;
+    let view = call(instance, commands::MACHINES)?;
     match args.output {
         Some(Output::Json) => super::terminal::print_json(&view)?,
         Some(Output::Table) | None => print_status(&view),
@@ -112,13 +111,8 @@ pub fn run(args: &UpgradeArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// The credential is read for each request: the server writes a new one when it restarts.
-fn call<T: DeserializeOwned>(
-    instance: &Instance,
-    method: Method,
-    path: &str,
-    body: &impl Serialize,
-) -> anyhow::Result<T> {
-    Client::open(instance)?.call(method, &format!("{PREFIX}upgrade{path}"), body).map_err(|error| match code(&error) {
+fn call<T: DeserializeOwned>(instance: &Instance, endpoint: Endpoint<(), T>) -> anyhow::Result<T> {
+    Client::open(instance)?.invoke(endpoint).map_err(|error| match code(&error) {
         Some(StatusCode::NOT_FOUND) => anyhow::anyhow!(
             "the running server is older than `coracle upgrade`: upgrade each machine once with install.sh or its package"
         ),
@@ -162,7 +156,7 @@ fn upgrade(args: &UpgradeArgs, release: &str) -> anyhow::Result<ExitCode> {
 fn await_server(args: &UpgradeArgs) -> anyhow::Result<UpgradeView> {
     let (begin, limit) = (Instant::now(), args.timeout.unwrap_or(TRIAL_TIMEOUT));
     loop {
-        match call(&args.instance, Method::GET, "", &()) {
+        match call(&args.instance, commands::VIEW) {
             Err(_) if begin.elapsed() < limit && is_restarting(&args.instance.data_dir) => {
                 std::thread::sleep(POLL_INTERVAL)
             }
@@ -185,7 +179,7 @@ fn begin(
     proposal: &Proposal,
 ) -> anyhow::Result<Option<UpgradeView>> {
     let (instance, version) = (&args.instance, &manifest.version);
-    let preflight: Preflight = call(instance, Method::POST, "/check", proposal)?;
+    let preflight = call(instance, commands::CHECK.with(proposal))?;
     print_machines(&preflight.machines);
     refuse_obstacles(&preflight)?;
     for warning in &preflight.warnings {
@@ -207,7 +201,7 @@ fn begin(
         })?;
         if args.dry_run {
             // Now the new binary checks this machine's settings.
-            let checked = call(instance, Method::POST, "/check", proposal);
+            let checked = call(instance, commands::CHECK.with(proposal));
             if !was_here && checked.as_ref().err().and_then(code) != Some(StatusCode::CONFLICT) {
                 let _ = std::fs::remove_file(binaries.path(binary));
             }
@@ -233,7 +227,7 @@ fn begin(
         print_line(format_args!("The cluster can be upgraded to {version}. Nothing was changed."));
         return Ok(None);
     }
-    let view: UpgradeView = call(instance, Method::POST, "/begin", proposal)?;
+    let view = call(instance, commands::BEGIN.with(proposal))?;
     if let Some(plan) = &view.plan {
         print_line(format_args!("Saved the snapshot {}.", plan.snapshot));
     }
@@ -243,7 +237,7 @@ fn begin(
 fn copy(instance: &Instance, transfer: &Transfer) -> anyhow::Result<()> {
     let (mut shown, mut failures) = (None, 0);
     loop {
-        match call::<u64>(instance, Method::POST, "/copy", transfer) {
+        match call(instance, commands::COPY.with(transfer)) {
             Ok(100) => return Ok(()),
             Ok(percent) => {
                 failures = 0;
@@ -284,7 +278,7 @@ fn follow(args: &UpgradeArgs, view: UpgradeView, wanted: Phase) -> anyhow::Resul
         ensure!(responded.elapsed() < limit, "the server on this machine no longer reports this upgrade; {CONTINUES}");
         std::thread::sleep(POLL_INTERVAL);
         // The server restarts, too, and its store may lag afterwards.
-        let latest = call::<UpgradeView>(&args.instance, Method::GET, "", &()).ok().and_then(|view| view.plan);
+        let latest = call(&args.instance, commands::VIEW).ok().and_then(|view| view.plan);
         if let Some(latest) = latest.filter(|latest| latest.id == plan.id && latest.round >= plan.round) {
             (plan, responded) = (latest, Instant::now());
         }

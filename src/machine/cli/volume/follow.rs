@@ -8,7 +8,7 @@ use coracle_apimachinery::client::Resource;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, NAMESPACES};
 use coracle_apimachinery::reading::{Item, Unreadable};
 use coracle_apimachinery::scan;
-use coracle_server::admin::PREFIX;
+use coracle_server::admin::endpoints;
 use coracle_volume_operations::inventory::Visitor;
 use coracle_volume_operations::record::{
     self, Choice, GRANTS, NAMESPACE, Operation, Order, Phase, Restore, STATE, Source, State,
@@ -35,7 +35,7 @@ pub(super) struct Session {
 impl Session {
     pub fn open(instance: &Instance, output: Output) -> anyhow::Result<Self> {
         let client = Client::open(instance)?;
-        client.send(Method::GET, &format!("{PREFIX}majority"), &())?;
+        client.invoke(endpoints::MAJORITY)?;
         Ok(Self { client, output })
     }
 

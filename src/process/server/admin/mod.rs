@@ -1,10 +1,11 @@
 //! What the command line requests of a running server: `/coracle/v1/...`, served also without a leader. Each path needs a row in
-//! [`coracle_auth::routes`].
+//! [`coracle_common::routes`].
 //!
 //! # Layout
 //!
 //! | file | what it holds |
 //! | --- | --- |
+//! | [`endpoints`] | the request and the response of each route |
 //! | [`members`] | `members`: who is in the cluster, and removal |
 //! | [`status`] | `status`: what is wrong and what to do |
 //! | `checks` | runs the checks of [`coracle_status`] and of the server's parts, also for alerts and the metric |
@@ -19,6 +20,7 @@ pub mod certificates;
 pub(crate) mod checks;
 mod delegation;
 pub mod disk_usage;
+pub mod endpoints;
 mod member_probes;
 pub mod members;
 pub mod next_start;
@@ -36,22 +38,22 @@ use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_auth::node_claims;
 use coracle_auth::pki::{ServerLeaf, record};
 use coracle_backup::{retention, snapshots};
+use coracle_common::endpoint::Endpoint;
 use coracle_common::query::Query;
-use coracle_http::server::respond;
+use coracle_common::routes::{self, Entrance, Route};
 use coracle_status::{failover, network};
 use futures::future::FutureExt;
-use http::{Method, Request, Response, StatusCode};
+use http::{Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use self::endpoints::*;
 use super::cluster::Cluster;
 use super::kubeconfigs;
 use super::recovery::dispute;
 use super::{RestartAction, Settings, encryption, revocation, rotation};
 
-/// What all paths begin with.
-pub const PREFIX: &str = "/coracle/v1/";
 /// The largest request, in bytes.
 const MAX_REQUEST: usize = 64 * 1024;
 
@@ -103,7 +105,7 @@ impl Admin {
     pub fn attach(self, api: &ApiServer) {
         let admin = Arc::new(self);
         api.add_path(
-            PREFIX,
+            routes::ADMIN_PREFIX,
             Arc::new(move |request| {
                 let admin = admin.clone();
                 async move { admin.answer(request).await.unwrap_or_else(Status::into_response) }.boxed()
@@ -130,92 +132,85 @@ impl Admin {
 
     async fn answer(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let (parts, body) = request.into_parts();
-        let path = parts.uri.path().strip_prefix(PREFIX).unwrap_or_default().trim_end_matches('/');
-        let parts_of_path: Vec<&str> = path.split('/').collect();
-        if needs_majority(&parts.method, &parts_of_path) {
+        let unknown = || Status::new(StatusCode::NOT_FOUND, "NotFound", "unknown administration endpoint");
+        let route = routes::find(Entrance::Api, parts.method.as_str(), parts.uri.path()).ok_or_else(unknown)?;
+        let parameter = route.parameters(parts.uri.path()).pop();
+        let name = parameter.unwrap_or_default();
+        if needs_majority(route) {
             dispute::check(&self.cluster)?;
             member_probes::require_majority(&self.cluster).await?;
         }
-        match (&parts.method, &parts_of_path[..]) {
-            (&Method::GET, ["majority"]) => json(&serde_json::json!({})),
-            (&Method::POST, ["nodes", name, "revoke"]) => json(&revocation::revoke(self, name).await?),
-            (&Method::GET, ["nodes", name, "secret-hash"]) => {
-                json(&node_claims::secret_hash(self.cluster.node.store(), name)?)
+        let body = body.collect(MAX_REQUEST).await?;
+        let cluster = &self.cluster;
+        match route {
+            routes::MAJORITY => MAJORITY.respond(&Done {}),
+            routes::REVOKE_NODE => REVOKE_NODE.respond(&revocation::revoke(self, name).await?),
+            routes::SECRET_HASH => SECRET_HASH.respond(&node_claims::secret_hash(cluster.node.store(), name)?),
+            routes::KUBECONFIGS => KUBECONFIGS.respond(&kubeconfigs::list(cluster).await?),
+            routes::ISSUE_KUBECONFIG => {
+                ISSUE_KUBECONFIG.respond(&kubeconfigs::issue(self, parse(ISSUE_KUBECONFIG, &body)?).await?)
             }
-            (&Method::GET, ["kubeconfigs"]) => json(&kubeconfigs::list(&self.cluster).await?),
-            (&Method::POST, ["kubeconfigs"]) => {
-                let request = parse(&body.collect(MAX_REQUEST).await?)?;
-                json(&kubeconfigs::issue(self, request).await?)
+            routes::KUBECONFIGS_REVOKE => {
+                KUBECONFIGS_REVOKE.respond(&kubeconfigs::revoke(cluster, &parse(KUBECONFIGS_REVOKE, &body)?).await?)
             }
-            (&Method::POST, ["kubeconfigs", "revoke"]) => {
-                let request = parse(&body.collect(MAX_REQUEST).await?)?;
-                json(&kubeconfigs::revoke(&self.cluster, &request).await?)
-            }
-            (&Method::GET, ["holder"]) => json(&crate::holder::own_problem(&self.cluster.node)),
-            (&Method::GET, ["time"]) => json(&coracle_apimachinery::clock::timestamp()),
-            (&Method::GET, ["members"]) => json(&members::list(&self.cluster)),
-            (&Method::DELETE, ["members", who]) => json(&members::remove(self, who).await?),
-            (&Method::POST, ["keep", "majority"]) => {
+            routes::HOLDER => HOLDER.respond(&crate::holder::own_problem(&cluster.node)),
+            routes::TIME => TIME.respond(&coracle_apimachinery::clock::timestamp()),
+            routes::MEMBERS => MEMBERS.respond(&members::list(cluster)),
+            routes::REMOVE_MEMBER => REMOVE_MEMBER.respond(&members::remove(self, name).await?),
+            routes::KEEP_MAJORITY => {
                 Box::pin(dispute::keep_majority(self)).await?;
-                json(&serde_json::json!({}))
+                KEEP_MAJORITY.respond(&Done {})
             }
-            (&Method::POST, ["keep", "reset"]) => {
-                dispute::keep_reset(&self.cluster).await?;
-                json(&serde_json::json!({}))
+            routes::KEEP_RESET => {
+                dispute::keep_reset(cluster).await?;
+                KEEP_RESET.respond(&Done {})
             }
-            (&Method::POST, ["state-hash"]) => json(&crate::divergence::compare(&self.cluster.node).await?),
-            (&Method::GET, ["url"]) => json(&crate::address::JoinUrls::of(&self.settings, &self.cluster)),
-            (&Method::POST, ["next-start"]) => {
-                parse::<next_start::NextStart>(&body.collect(MAX_REQUEST).await?)?.check(self)?;
-                json(&serde_json::json!({}))
+            routes::STATE_HASH => STATE_HASH.respond(&crate::divergence::compare(&cluster.node).await?),
+            routes::URL => URL.respond(&crate::address::JoinUrls::of(&self.settings, cluster)),
+            routes::NEXT_START => {
+                parse(NEXT_START, &body)?.check(self)?;
+                NEXT_START.respond(&Done {})
             }
-            (&Method::GET, ["status"]) => {
-                json(&status::collect(self, &Query::parse(parts.uri.query().unwrap_or_default())).await)
+            routes::STATUS => {
+                STATUS.respond(&status::collect(self, &Query::parse(parts.uri.query().unwrap_or_default())).await)
             }
-            (&Method::GET, ["outages", name @ ..]) => {
-                let members = Box::pin(member_probes::collect(&self.cluster)).await;
-                json(&Box::pin(failover::outages(self.for_status(), members, name.first().copied())).await?)
+            routes::OUTAGES | routes::OUTAGES_OF_NODE => {
+                let members = Box::pin(member_probes::collect(cluster)).await;
+                OUTAGES.respond(&Box::pin(failover::outages(self.for_status(), members, parameter)).await?)
             }
-            (&Method::POST, ["alerts", "test"]) => json(&Box::pin(crate::alerts::test(self)).await?),
-            (&Method::POST, ["alerts", "heartbeat"]) => json(&Box::pin(crate::alerts::test_heartbeat(self)).await?),
-            (method, ["upgrade", rest @ ..]) => {
-                let body = body.collect(MAX_REQUEST).await?;
-                json(&Box::pin(coracle_upgrade::commands::serve(&self.machines, method, rest, &body)).await?)
-            }
-            (&Method::POST, ["tokens", "rotate"]) => self.rotate_tokens().await,
-            (&Method::GET, ["certificates"]) => json(&certificates::list(self)),
-            (&Method::POST, ["certificates", "rotate"]) => {
+            routes::ALERTS_TEST => ALERTS_TEST.respond(&Box::pin(crate::alerts::test(self)).await?),
+            routes::ALERTS_HEARTBEAT => ALERTS_HEARTBEAT.respond(&Box::pin(crate::alerts::test_heartbeat(self)).await?),
+            routes::TOKENS_ROTATE => self.rotate_tokens().await,
+            routes::CERTIFICATES => CERTIFICATES.respond(&certificates::list(self)),
+            routes::CERTIFICATES_ROTATE => {
                 certificates::rotate(self).map_err(Status::internal)?;
-                json(&certificates::list(self))
+                CERTIFICATES_ROTATE.respond(&certificates::list(self))
             }
-            (&Method::GET, ["certificates", "rotation"]) => {
-                json(&rotation::followers::view(self).await.map_err(Status::internal)?)
+            routes::ROTATION => ROTATION.respond(&rotation::followers::view(self).await.map_err(Status::internal)?),
+            routes::BEGIN_ROTATION => {
+                rotation::begin(self, &parse(BEGIN_ROTATION, &body)?).await?;
+                BEGIN_ROTATION.respond(&rotation::followers::view(self).await.map_err(Status::internal)?)
             }
-            (&Method::POST, ["certificates", "rotation"]) => {
-                let request = parse(&body.collect(MAX_REQUEST).await?)?;
-                rotation::begin(self, &request).await?;
-                json(&rotation::followers::view(self).await.map_err(Status::internal)?)
+            routes::SECRETS_ENCRYPT => SECRETS_ENCRYPT.respond(&encryption::status(cluster).await?),
+            routes::SECRETS_ENCRYPT_ENABLE | routes::SECRETS_ENCRYPT_ROTATE_KEYS => {
+                encryption::add_key(cluster, route == routes::SECRETS_ENCRYPT_ROTATE_KEYS).await?;
+                SECRETS_ENCRYPT_ENABLE.respond(&())
             }
-            (&Method::GET, ["secrets-encrypt"]) => json(&encryption::status(&self.cluster).await?),
-            (&Method::POST, ["secrets-encrypt", what @ ("enable" | "rotate-keys")]) => {
-                json(&encryption::add_key(&self.cluster, *what == "rotate-keys").await?)
-            }
-            (&Method::GET, ["snapshots"]) => {
-                json(&snapshots::list(&self.settings.snapshots.dir).map_err(|e| Status::internal(format!("{e:#}")))?)
-            }
-            (&Method::POST, ["snapshots", "s3"]) => {
-                let request = parse(&body.collect(MAX_REQUEST).await?)?;
+            routes::SNAPSHOTS => SNAPSHOTS.respond(&snapshots::list(&self.settings.snapshots.dir).map_err(failed)?),
+            routes::SNAPSHOTS_S3 => {
+                let request = parse(offsite::endpoint::<()>(), &body)?;
                 self.authorize(parts.extensions.get(), delegation::of_offsite(&self.settings.snapshots, &request))
                     .await?;
                 Ok(offsite::respond_to(self, request))
             }
-            (&Method::POST, ["snapshots", what @ ("save" | "prune" | "delete" | "restore")]) => {
-                let request = parse(&body.collect(MAX_REQUEST).await?)?;
+            routes::SNAPSHOTS_SAVE | routes::SNAPSHOTS_PRUNE | routes::SNAPSHOTS_DELETE | routes::SNAPSHOTS_RESTORE => {
+                let request = parse(SNAPSHOTS_SAVE, &body)?;
                 self.authorize(parts.extensions.get(), delegation::of_local(&self.settings.snapshots, &request))
                     .await?;
-                self.snapshots(what, request).await
+                self.snapshots(route, request).await
             }
-            _ => Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "unknown administration endpoint")),
+            _ if is_upgrade(route) => Box::pin(coracle_upgrade::commands::serve(&self.machines, route, &body)).await,
+            _ => Err(unknown()),
         }
     }
 
@@ -226,23 +221,24 @@ impl Admin {
         // The others follow the record; whoever asked finds the files here changed already.
         keyring.take_over().map_err(Status::internal)?;
         tracing::info!("rotated the join tokens");
-        json(&serde_json::json!({}))
+        TOKENS_ROTATE.respond(&Done {})
     }
 
-    async fn snapshots(&self, what: &str, request: SnapshotRequest) -> Result<Response<Body>, Status> {
+    async fn snapshots(&self, route: Route, request: SnapshotRequest) -> Result<Response<Body>, Status> {
         let dir = request.dir.unwrap_or_else(|| self.settings.snapshots.dir.clone());
-        let failed = |error: anyhow::Error| Status::internal(format!("{error:#}"));
-        match what {
-            "save" => {
+        match route {
+            routes::SNAPSHOTS_SAVE => {
                 let name = request.name.as_deref().unwrap_or(snapshots::ON_DEMAND);
-                json(&snapshots::save(&self.cluster.for_backup(), &dir, name).await.map_err(failed)?)
+                SNAPSHOTS_SAVE.respond(&snapshots::save(&self.cluster.for_backup(), &dir, name).await.map_err(failed)?)
             }
-            "delete" => json(&snapshots::delete(&dir, &request.name.unwrap_or_default()).map_err(failed)?),
-            "prune" => {
+            routes::SNAPSHOTS_DELETE => {
+                SNAPSHOTS_DELETE.respond(&snapshots::delete(&dir, &request.name.unwrap_or_default()).map_err(failed)?)
+            }
+            routes::SNAPSHOTS_PRUNE => {
                 let keep = request.keep.unwrap_or(self.settings.snapshots.retention);
                 let name = request.name.as_deref().unwrap_or(&self.settings.snapshots.name);
                 let (server, policy) = (self.cluster.for_backup(), retention::Policy::exactly(keep));
-                json(&retention::prune(&server, &dir, name, policy, None).await.map_err(failed)?)
+                SNAPSHOTS_PRUNE.respond(&retention::prune(&server, &dir, name, policy, None).await.map_err(failed)?)
             }
             _ => {
                 let file = request.file.ok_or_else(|| Status::bad_request("file: a snapshot file is required"))?;
@@ -257,29 +253,29 @@ impl Admin {
                 checked.map_err(|error| Status::bad_request(explain(error.as_ref())))?;
                 tracing::warn!(file = %file.display(), "restarting with the state of a snapshot");
                 self.restart.send_replace(Some(RestartAction::Restore(file)));
-                json(&serde_json::json!({}))
+                SNAPSHOTS_RESTORE.respond(&Done {})
             }
         }
     }
 }
 
 /// `majority` is for commands that go on to the Kubernetes API, which waits for a leader before it fails.
-fn needs_majority(method: &Method, path: &[&str]) -> bool {
-    match path {
-        ["majority" | "kubeconfigs" | "tokens" | "nodes" | "secrets-encrypt" | "state-hash", ..] => true,
-        ["members", _] | ["certificates", "rotation"] | ["upgrade", ..] => method != Method::GET,
-        _ => false,
-    }
+fn needs_majority(route: Route) -> bool {
+    use routes::*;
+    let keys = [TOKENS_ROTATE, BEGIN_ROTATION, SECRETS_ENCRYPT, SECRETS_ENCRYPT_ENABLE, SECRETS_ENCRYPT_ROTATE_KEYS];
+    let members = [MAJORITY, STATE_HASH, REMOVE_MEMBER, REVOKE_NODE, SECRET_HASH];
+    let users = [KUBECONFIGS, ISSUE_KUBECONFIG, KUBECONFIGS_REVOKE];
+    [&keys[..], &members, &users].concat().contains(&route) || (is_upgrade(route) && route.method != "GET")
 }
 
-fn json(value: &impl Serialize) -> Result<Response<Body>, Status> {
-    let text = serde_json::to_string(value).map_err(Status::internal)?;
-    Ok(respond(StatusCode::OK, "application/json", text.into()))
+fn is_upgrade(route: Route) -> bool {
+    route.path.starts_with(routes::UPGRADE.path)
 }
 
-fn parse<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, Status> {
-    if body.is_empty() {
-        return Ok(T::default());
-    }
-    serde_json::from_slice(body).map_err(|error| Status::bad_request(format!("invalid request body: {error}")))
+fn failed(error: anyhow::Error) -> Status {
+    Status::internal(format!("{error:#}"))
+}
+
+fn parse<Req: DeserializeOwned + Default, Resp>(endpoint: Endpoint<Req, Resp>, body: &[u8]) -> Result<Req, Status> {
+    if body.is_empty() { Ok(Req::default()) } else { endpoint.decode(body) }
 }

@@ -31,6 +31,11 @@ use crate::{RestartAction, encryption, reset};
 pub(crate) const VIEW: Endpoint<(), Option<OffsiteView>> = Endpoint::new(routes::PEER_OFFSITE);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
+/// The type of the result depends on the operation.
+pub const fn endpoint<T>() -> Endpoint<OffsiteRequest, Outcome<T>> {
+    Endpoint::new(routes::SNAPSHOTS_S3)
+}
+
 /// The copies that were affected, or the error message.
 pub type Outcome<T = Vec<Snapshot>> = Result<T, String>;
 

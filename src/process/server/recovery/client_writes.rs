@@ -13,6 +13,7 @@ use coracle_apiserver::ApiServer;
 use coracle_apiserver::routing::query::Query;
 use coracle_apiserver::routing::request::RequestInfo;
 use coracle_auth::Identity;
+use coracle_common::routes;
 use coracle_raft::Node;
 use coracle_store::{Op, Txn};
 use futures::future::BoxFuture;
@@ -93,7 +94,7 @@ fn is_client_write(request: &Request<Body>) -> bool {
         return false;
     }
     let path = request.uri().path();
-    if let Some(command) = path.strip_prefix(crate::admin::PREFIX) {
+    if let Some(command) = path.strip_prefix(routes::ADMIN_PREFIX) {
         let changes = [
             "certificates/rotation",
             "kubeconfigs",
