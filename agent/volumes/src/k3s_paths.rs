@@ -6,8 +6,6 @@ use super::VolumeError;
 
 /// k3s's data directory.
 pub const DATA_DIR: &str = "/var/lib/rancher/k3s";
-/// In the data directory of a machine that follows k3s's conventions. Its ending lets it outlast `coracle reset-identity`.
-pub const MARKER: &str = "agent/k3s-defaults.conf";
 
 const STORAGE: &str = "storage";
 
@@ -32,6 +30,10 @@ const PATHS: [(&str, &str); 13] = [
 pub(crate) fn resolve(host: &super::host::VolumeHost, path: String) -> Result<String, VolumeError> {
     let Some(data_dir) = host.pods_dir.ancestors().nth(2) else { return Ok(path) };
     let found = counterpart(Path::new(&path), Path::new(DATA_DIR), data_dir, &host.storage_dir)?;
+    if let Some(found) = &found {
+        // It may hold credentials, which a policy that restricts hostPaths by their names does not expect here.
+        tracing::warn!(path, mounted = %found.display(), "a volume names a path of k3s; mounting its counterpart");
+    }
     Ok(found.map_or(path, |found| found.to_string_lossy().into_owned()))
 }
 
@@ -42,7 +44,7 @@ fn counterpart(path: &Path, k3s: &Path, data_dir: &Path, storage: &Path) -> Resu
         let mut target = if theirs == STORAGE { storage.to_owned() } else { data_dir.join(ours) };
         // A volume keeps its data when k3s's folder appears later.
         let is_in_use = path.symlink_metadata().is_err() && target.join(rest).exists();
-        if (k3s.join(theirs).symlink_metadata().is_ok() && !is_in_use) || !data_dir.join(MARKER).exists() {
+        if k3s.join(theirs).symlink_metadata().is_ok() && !is_in_use {
             break;
         }
         if !target.exists() {
@@ -63,12 +65,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_missing_paths_of_a_new_machine_are_redirected() {
+    fn only_missing_paths_are_redirected() {
         let root = tempfile::tempdir().unwrap();
         let [k3s, data, storage] = ["k3s", "data", "disk"].map(|name| root.path().join(name));
         let find = |name: &str| counterpart(&k3s.join(name), &k3s, &data, &storage).unwrap();
-        assert_eq!(find(STORAGE), None);
-        coracle_common::files::write(&data.join(MARKER), &[], 0o600).unwrap();
         assert_eq!(find("storage/a"), Some(storage.join("a")));
         assert_eq!(find("server/db/snapshots/"), Some(data.join("server/snapshots")));
         assert_eq!(["storage2", "server/token", "agent/etc/cni/net.d"].map(find), [None, None, None]);

@@ -288,9 +288,7 @@ impl NodeArgs {
                 kubelet: self.kubelet_bind_address.or(disabled("metrics-server").then_some(IpAddr::from([0u8; 4]))),
                 ..Default::default()
             },
-            local_api_port: self
-                .lb_server_port
-                .or((!crate::configuration::k3s::defaults::apply(&self.data_dir)).then_some(0)),
+            local_api_port: self.lb_server_port,
             logs,
             images,
             dns: !disabled("coredns"),

@@ -51,7 +51,6 @@ fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
         node_identity::create_id(&node.data_dir).map_err(|error| configuration.locate(&error))?;
     }
     let mut checked = configuration.check()?;
-    crate::configuration::k3s::defaults::record(&node.data_dir);
     if let Checked::Server(settings) = &mut checked
         && super::cluster_reset::run(&configuration, settings).map_err(|error| configuration.locate(&error))?
     {

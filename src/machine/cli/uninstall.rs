@@ -123,7 +123,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     if !exclusive && !whole && !data::holds_instance(&data_dir) {
         bail!("the data directory {:?} contains no Coracle instance; nothing was removed", data_dir.display());
     }
-    let replaces_k3s = crate::configuration::k3s::defaults::replaces_k3s();
+    let replaces_k3s = crate::configuration::k3s::replaces_k3s();
     let has_k3s = K3S_TRACES.iter().any(|name| data_dir.join(name).exists());
     if replaces_k3s && has_k3s && !args.keep_data {
         bail!("k3s also has its data in {:?}; nothing was removed: use --keep-data", data_dir.display());

@@ -38,7 +38,7 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Code, Finding, Findings};
 
 use self::file::Syntax;
-use self::k3s::{Class, defaults, keys};
+use self::k3s::{Class, keys};
 use self::sources::{Environment, find_flag};
 use self::translate::{Fault, Translation};
 use self::value::{Layer, Origin, Value};
@@ -148,7 +148,7 @@ impl Configuration {
         let cli = Cli::command();
         let (command, server) = (subcommand(&cli, role)?, subcommand(&cli, Role::Server)?);
         let mut of_k3s = sources::k3s_environment(command, environment);
-        let mut given = if defaults::replaces_k3s() { std::mem::take(&mut of_k3s) } else { Layer::new() };
+        let mut given = if k3s::replaces_k3s() { std::mem::take(&mut of_k3s) } else { Layer::new() };
         given.extend(sources::environment(command, environment));
         given.extend(sources::command_line(command, arguments).map_err(|argument| usage(role, &argument))?);
         let named = last_path(&given, "config");
@@ -164,7 +164,7 @@ impl Configuration {
         let data_dir = last_path(strongest, "data-dir").unwrap_or_else(|| DATA_DIR.into());
         for (name, values) in given {
             // As in k3s: one flag of a component must not cancel the others, such as its audit log.
-            let is_added = name.ends_with("-arg") && defaults::apply(&data_dir);
+            let is_added = name.ends_with("-arg");
             let known = settings.entry(name).or_default();
             known.retain(|_| is_added);
             known.extend(values);

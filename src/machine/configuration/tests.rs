@@ -493,19 +493,12 @@ fn containerds_template_configures_the_runtime_and_yields_to_flags() {
 }
 
 #[test]
-fn a_machine_of_an_earlier_release_keeps_its_defaults() {
-    for (is_new, expected) in [(true, ("nvidia", 7, None)), (false, ("", 110, Some(0)))] {
-        let machine = Machine::with("kubelet-arg: [max-pods=7]");
-        machine.write("data/agent/etc/containerd/config.toml.tmpl", TEMPLATE);
-        if is_new {
-            defaults::record(&machine.0.path().join("data"));
-        }
-        machine.write("data/server/admin.kubeconfig", "");
-        defaults::record(&machine.0.path().join("data"));
-        let node = machine.server(&["--kubelet-arg=v=1"], &[]).unwrap().node;
-        assert_eq!((node.runtime.handlers.default.as_str(), node.max_pods, node.local_api_port), expected);
-        assert_eq!(machine.findings(Role::Server).unwrap()[0].contains("touch"), !is_new);
-    }
+fn a_machine_that_has_run_follows_the_conventions_of_k3s() {
+    let machine = Machine::with("kubelet-arg: [max-pods=7]");
+    machine.write("data/agent/etc/containerd/config.toml.tmpl", TEMPLATE);
+    machine.write("data/server/admin.kubeconfig", "");
+    let node = machine.server(&["--kubelet-arg=v=1"], &[]).unwrap().node;
+    assert_eq!((node.runtime.handlers.default.as_str(), node.max_pods, node.local_api_port), ("nvidia", 7, None));
 }
 
 #[test]

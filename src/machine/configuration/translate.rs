@@ -8,7 +8,6 @@ use coracle_apimachinery::redact::mark_key;
 use coracle_schema::text::resembles;
 use coracle_server::cluster_settings::named::NONE;
 use coracle_server::join::agreement::CLUSTER_COMPONENTS;
-use coracle_volumes::k3s_paths::MARKER;
 
 use super::file::files_in;
 use super::sources::find_flag;
@@ -18,7 +17,7 @@ use crate::cli::node::{ABSENT, MACHINE_COMPONENTS, TRAEFIK};
 use crate::configuration::k3s::components::{self, Component};
 use crate::configuration::k3s::keys::{self, Key, SERVERS_ONLY};
 use crate::configuration::k3s::kubelet_config::Merged;
-use crate::configuration::k3s::{Class, Meaning, containerd, defaults};
+use crate::configuration::k3s::{Class, Meaning, containerd};
 
 /// Flags that take a list as one text with commas.
 const RANGES: [&str; 2] = ["cluster-cidr", "service-cidr"];
@@ -87,7 +86,7 @@ impl<'a> Translation<'a> {
         self.containerd(data_dir);
         // Only a k3s server writes this file. A first start would overwrite its tokens and certificates.
         let path = data_dir.join("server/tls/client-admin.key");
-        if self.role == Role::Server && !self.is_migration && defaults::apply(data_dir) && path.exists() {
+        if self.role == Role::Server && !self.is_migration && path.exists() {
             let value = Value::new("the data directory of k3s", "", Origin::File { path, line: 1 });
             let reason = "set another data-dir, or move the cluster with `coracle migrate`";
             self.note(&value, Class::Misleading, reason);
@@ -143,14 +142,6 @@ impl<'a> Translation<'a> {
         }
         let paths = containerd::files(data_dir);
         if paths.is_empty() {
-            return;
-        }
-        if !defaults::apply(data_dir) {
-            let reason = format!("it applies to this machine after `touch {}`", data_dir.join(MARKER).display());
-            // What k3s has left in its own folder was not meant for an earlier release.
-            for path in paths.into_iter().filter(|path| path.starts_with(data_dir)) {
-                self.note(&Value::new("containerd", "", Origin::File { path, line: 1 }), Class::Unsupported, &reason);
-            }
             return;
         }
         let settings = containerd::read(&paths).unwrap_or_else(|error| {

@@ -54,6 +54,7 @@ async fn serve((port, upstream, findings): (u16, Upstream, Findings)) {
         tokio::time::sleep(BIND_RETRY_DELAY).await;
     };
     findings.set(FINDING, None);
+    tracing::info!(%address, "relaying the API on the loopback address; lb-server-port: 0 turns that off");
     let handler = |client: TcpStream, _: SocketAddr, _: Arc<ConnectionSlot>| {
         let upstream = upstream.clone();
         async move {

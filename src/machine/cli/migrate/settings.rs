@@ -172,11 +172,8 @@ impl Plan {
             };
             content += &format!("{name}: {value}\n");
         }
-        // Without the marker, the pods that are handed over would pass for those of an earlier release.
-        let marker = below(&self.root, DATA_DIR).join(k3s_paths::MARKER);
-        for (path, content) in [(below(&self.root, CONFIG), content.as_str()), (marker, "")] {
-            write_durably(&path, content.as_bytes(), 0o600).with_context(|| format!("write {}", path.display()))?;
-        }
+        let path = below(&self.root, CONFIG);
+        write_durably(&path, content.as_bytes(), 0o600).with_context(|| format!("write {}", path.display()))?;
         self.files.write()
     }
 

@@ -8,12 +8,10 @@
 //! | [`containerd`] | containerd's configuration, as flags of the built-in runtime |
 //! | `template` | the syntax of that file |
 //! | [`commands`] | `k3s ctr images` and its like |
-//! | [`defaults`] | whether this machine follows k3s where earlier releases did not |
 
 pub mod commands;
 pub mod components;
 pub mod containerd;
-pub mod defaults;
 pub mod keys;
 pub mod kubelet_config;
 mod template;
@@ -107,6 +105,12 @@ const fn unsupported(names: &'static str, reason: &'static str) -> Row {
 
 const fn misleading(names: &'static str, reason: &'static str) -> Row {
     Row::new(names, Meaning::NoEffect(Class::Misleading, reason))
+}
+
+/// Whether the installer has linked Coracle's directories to those of k3s.
+pub fn replaces_k3s() -> bool {
+    let is_linked = |link: &str| std::fs::read_link(link).is_ok_and(|target| target.as_os_str() == "rancher/k3s");
+    is_linked("/etc/coracle") && is_linked(crate::cli::args::DATA_DIR)
 }
 
 #[cfg(test)]
