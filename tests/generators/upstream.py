@@ -9,17 +9,11 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 VERSION_FILE = ROOT / "src/base/apimachinery/kubernetes-version"
-EMULATED_VERSION_FILE = ROOT / "src/base/apimachinery/kubernetes-emulated-version"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "coracle-tools/kubernetes-sources")
 
 
 def current_version() -> str:
     return VERSION_FILE.read_text().strip()
-
-
-def emulated_version() -> str:
-    """That of the previous release, which the API has until the cluster version rises."""
-    return EMULATED_VERSION_FILE.read_text().strip()
 
 
 def major_minor(version: str) -> tuple[int, int]:

@@ -23,7 +23,7 @@ short_parts() {
 pins_of() { # cache
 	local paths
 	read -ra paths < <(row cache "$1")
-	{ git ls-files --stage -- "${paths[@]}"; echo "$previous_release $emulated_release"; } | sha256sum
+	{ git ls-files --stage -- "${paths[@]}"; echo "$previous_release"; } | sha256sum
 }
 has_caches() { # part
 	local cache

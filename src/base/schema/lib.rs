@@ -12,7 +12,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`node`] | [`Schema`], [`Node`], [`Field`]: the graph that everything else walks |
-//! | [`table`] | reads `table.txt` (written by `tests/generators/schema/generate.py`, reviewable) into that graph, once for each served version, about 1 ms |
+//! | [`table`] | reads `table.txt` (written by `tests/generators/schema/generate.py`, reviewable) into that graph, once, in about 1 ms |
 //! | [`decode`] | request bodies (JSON, YAML) to values: group, version and kind, strict fields, upstream's error texts |
 //! | [`syntax`] | Go's texts for malformed JSON |
 //! | [`lossy`] | JSON with unpaired surrogates or invalid UTF-8 |

@@ -11,7 +11,6 @@ from upstream import ROOT, locate, major_minor
 from . import run
 
 RECORDINGS = (
-    "the emulated version must be that of the last release before the tables are written: see the recipe in CONTRIBUTING.md",
     "tests/controller-runtime/known-failures.txt: `tests/run controller-runtime`",
     "tests/support/parts/slow.sh: the versions of the Python and JavaScript clients",
     "src/api/apiserver/upstream/*.txt: record them again, as tests/differential/README.md describes",

@@ -3,8 +3,6 @@
 
     python3 -B tests/generators/schema/generate.py    # for the version in src/base/apimachinery/kubernetes-version
 
-A field that differs from the version in src/base/apimachinery/kubernetes-emulated-version has a line for each of the two that has it.
-
 Inputs, all from the tags of the git checkout that KUBERNETES_CHECKOUT names:
 
   k8s.io/kubernetes                api/openapi-spec/v3/*.json: required, list and map types, patch strategies, GVKs, texts
@@ -20,25 +18,23 @@ Table format, one line each (see table.rs for the reader):
   package ALIAS OPENAPI-PREFIX          the types that follow belong to it; other packages refer to them as ALIAS.Type
   alias NAME TYPE                       a named scalar or list type of Go (its name shows in decoding errors)
   TYPE [atomic] [gvk=GROUP/VERSION/KIND]...
-   NAME TYPE FLAGS [since=MINOR | until=MINOR] [#TAG] [list=..] [map=..] [patch=..] [=DEFAULT] [:=DEFAULT]
+   NAME TYPE FLAGS [#TAG] [list=..] [map=..] [patch=..] [=DEFAULT] [:=DEFAULT]
    + TYPE #TAG                          an embedded struct whose fields are spliced in; TAG is its protobuf field
 
   TYPE     string bool int32 int64 float64 bytes time microtime quantity intstr raw any fields, an alias, a struct,
            orbool orarray orstrings (a JSONSchemaProps or a boolean, a list of them, a list of strings),
            [TYPE] list, {TYPE} map by string, {GOTYPE:TYPE} map by a named string type, *TYPE pointer
   FLAGS    ? omitempty   0 omitzero   ! required   - neither
-  since=   the line counts while at least this minor version is served       until=  while an earlier one is
   list=    map:KEY,KEY | set | atomic      map= atomic | granular      patch= STRATEGY[,STRATEGY][:MERGEKEY]
   =        default that OpenAPI shows and the server sets       :=  default that only the server sets
 """
-import difflib
 import json
 import os
 import re
 import sys
 
 sys.path.append(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-from upstream import current_version, emulated_version, locate, major_minor
+from upstream import current_version, locate
 
 SRC = os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../../src")
 META = "io.k8s.apimachinery.pkg.apis.meta.v1"
@@ -345,67 +341,14 @@ def static_defaults():
     return result
 
 
-def by_type(lines):
-    """{(package line, type): its lines}. The package's own line has an empty type."""
-    blocks, package = {}, None
-    for line in lines:
-        words = line.split()
-        if line[0] != " ":
-            package = line if words[0] == "package" else package
-            block = blocks[package, {"package": "", "alias": words[-2:][0]}.get(words[0], words[0])] = []
-        block.append(line)
-    return blocks
-
-
-def with_column(line, column):
-    _, name, kind, *rest = line.split(" ", 4)
-    return " ".join(["", name, kind, rest[0], column, *rest[1:]])
-
-
-def differences(old, new):
-    """Yields the items of both lists, each with `until` if only the old one has it, `since` if only the new one, or None."""
-    for change, old_start, old_end, start, end in difflib.SequenceMatcher(None, old, new, autojunk=False).get_opcodes():
-        if change != "equal":
-            yield from ((item, "until") for item in old[old_start:old_end])
-        yield from ((item, None if change == "equal" else "since") for item in new[start:end])
-
-
-def merge(old_lines, new_lines, minor):
-    """The new table with the fields that only the old one has, and their types; and the changes that no column can express."""
-    old, new = by_type(old_lines), by_type(new_lines)
-    packages = {package.split()[1]: package for package, _ in old}
-    needed, inexpressible = [], []
-    for key, (head, *fields) in new.items():
-        old_head, *old_fields = old.get(key, [head, *fields])
-        if re.sub(r" gvk=\S+", "", old_head) != re.sub(r" gvk=\S+", "", head):
-            inexpressible.append(f"`{old_head}` became `{head}`")
-        changes = list(differences(old_fields, fields))
-        if any(side and line.startswith(" + ") for line, side in changes):
-            inexpressible.append(f"`{head}` embeds other structs")
-            continue
-        new[key] = [head] + [with_column(line, f"{side}={minor}") if side else line for line, side in changes]
-        needed += [(key[0], line.split()[1]) for line, side in changes if side == "until"]
-    for package, kind in needed:
-        alias, _, name = kind.rpartition(":")[2].strip("*[]{}").rpartition(".")
-        key = packages.get(alias, package), name
-        if key in old and key not in new:
-            head, *fields = new[key] = old[key]
-            needed += [(key[0], line.split()[1]) for line in fields] + [(key[0], head.split()[-1])] * head.startswith("alias ")
-    order = [package for package, name in new if not name]
-    return [line for package in order for key, block in new.items() if key[0] == package for line in block], inexpressible
-
-
 def main():
     static = static_defaults()
     lines = Writer(current_version()).table(static)
     if static:
         fail(f"defaults.txt names unknown fields: {sorted(static)}")
-    lines, inexpressible = merge(Writer(emulated_version()).table(static_defaults()), lines, major_minor(current_version())[1])
-    with open(os.path.join(SRC, "schema/table.txt"), "w") as f:
+    with open(os.path.join(SRC, "base/schema/table.txt"), "w") as f:
         f.write(f"# Written by tests/generators/schema/generate.py from Kubernetes {current_version()[1:]}; the format is described there. Do not edit.\n")
         f.write("\n".join(lines) + "\n")
-    if inexpressible:
-        fail("the table is written, but these changes also apply to the emulated version: " + "; ".join(inexpressible))
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ import os
 import re
 from pathlib import Path
 
-from generate import META, SRC, current_version, differences, emulated_version, locate, major_minor, openapi_schemas, source_files
+from generate import META, SRC, current_version, locate, openapi_schemas, source_files
 
 KUBERNETES = "kubernetes/"
 STRING = r'"(?:[^"\\]|\\.)*"'
@@ -82,16 +82,6 @@ def descriptions(schemas):
             more["x-kubernetes-group-version-kind"] = swagger[name]["x-kubernetes-group-version-kind"]
         sections[name] = schema.get("description"), entries | {"+": more and json.dumps(more)}
     return sections | parameters()
-
-
-def with_removed(schemas):
-    """Adds the fields that only the emulated version has, and its types in the packages that remain."""
-    packages = {name.rpartition(".")[0] for name in schemas}
-    for name, old in openapi_schemas(emulated_version()).items():
-        if name.rpartition(".")[0] in packages and "properties" in old:
-            schema = schemas.setdefault(name, old)
-            schema["properties"] = old["properties"] | schema.get("properties", {})
-    return schemas
 
 
 def parameters():
@@ -212,18 +202,14 @@ def template_lines(version):
 
 
 def template_types():
-    old, new, minor = template_lines(emulated_version()), template_lines(current_version()), major_minor(current_version())[1]
-    lines = old | new
-    for name in old.keys() & new.keys():
-        fields = differences(old[name].split(), new[name].split())
-        lines[name] = " ".join(f"{field}:{side}={minor}" if side else field for field, side in fields)
+    lines = template_lines(current_version())
     text = "".join(f"{name} {line}\n" for name, line in sorted(lines.items()) if line != "string")
     header = "# Written by tests/generators/schema/generate_texts.py; the format is described in hash.rs. Do not edit.\n"
     return header + text.replace("metav1.", "v1.")
 
 
 if __name__ == "__main__":
-    write("apiserver/openapi/descriptions.txt.gz", descriptions(with_removed(openapi_schemas())))
-    write("apiserver/table/columns.txt.gz", columns())
-    write("strategy/internal.txt.gz", internal())
-    Path(SRC, "controllers/workload/go_types.txt").write_text(template_types())
+    write("api/apiserver/openapi/descriptions.txt.gz", descriptions(openapi_schemas()))
+    write("api/apiserver/table/columns.txt.gz", columns())
+    write("api/strategy/internal.txt.gz", internal())
+    Path(SRC, "control/controllers/workload/go_types.txt").write_text(template_types())

@@ -3,10 +3,12 @@
 //! # Layout
 //! - here: the archives, and an upgrade by hand
 //! - `command`: `coracle upgrade` from the previous release
+//! - `migration`: clusters that are older than this binary serves
 //! - `sandboxes`: the networks of pods of both releases, side by side
 //! - `served`, `stored`, `workloads`: checks of the API's version, of what it has stored, and that nothing rolls out
 
 mod command;
+mod migration;
 mod sandboxes;
 mod served;
 mod stored;
@@ -16,8 +18,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use base64::Engine;
-use coracle_apimachinery::kubernetes;
+use coracle_apimachinery::release::CLUSTER_VERSIONS;
 use http::Method;
 use serde_json::{Value, json};
 
@@ -37,8 +38,6 @@ const WITH_STATUS: [&str; 5] = ["pods", "deployments", "replicasets", "statefuls
 const WITHOUT_SEALED_COPY: [&str; 2] = ["34bb4f3.tar.xz", "a0c8229.tar.xz"];
 /// These have no pushed image.
 const WITHOUT_PUSHED_IMAGE: [&str; 4] = ["20c042b.tar.xz", "34bb4f3.tar.xz", "a0c8229.tar.xz", "bfa8b85.tar.xz"];
-/// The release whose version of Kubernetes this one emulates.
-const EMULATED_ARCHIVE: &str = "bfa8b85.tar.xz";
 
 fn archive_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases")
@@ -48,19 +47,28 @@ fn previous_binary() -> PathBuf {
     std::env::var_os("PREVIOUS_BIN").expect("PREVIOUS_BIN is not set").into()
 }
 
+fn unpack(archive: &Path) -> tempfile::TempDir {
+    let unpacked = tempfile::tempdir().unwrap();
+    run(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(unpacked.path()));
+    unpacked
+}
+
+/// What the release recorded of one of the states in its unpacked archive.
+fn recorded(unpacked: &Path, state: &str) -> Value {
+    serde_json::from_slice(&std::fs::read(unpacked.join(format!("{state}.json"))).unwrap()).unwrap()
+}
+
 /// Opens one state of a release on a machine with another name and address, and returns what that release recorded of it.
 /// `prepare` gets the state's unpacked directory.
 fn open(archive: &Path, state: &str, prepare: &dyn Fn(&Cluster, &Path)) -> (Cluster, Value) {
     println!("{state} of {}", archive.display());
-    let unpacked = tempfile::tempdir().unwrap();
-    run(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(unpacked.path()));
-    let expected = std::fs::read(unpacked.path().join(format!("{state}.json"))).unwrap();
+    let unpacked = unpack(archive);
     let mut cluster = Cluster::empty();
     let server = cluster.add(Role::Server, &["--disable-agent"]);
     prepare(&cluster, &unpacked.path().join(state));
     cluster.start(server);
     cluster.wait_ready(server);
-    (cluster, serde_json::from_slice(&expected).unwrap())
+    (cluster, recorded(unpacked.path(), state))
 }
 
 fn for_each_release(state: &str, prepare: impl Fn(&Cluster, &Path)) {
@@ -92,7 +100,22 @@ fn by_name(path: &str, items: &Value) -> BTreeMap<String, Value> {
             item["metadata"]["managedFields"].take();
         }
     }
+    for item in &mut items {
+        forget_what_the_newer_api_adds(path, item);
+    }
     items.into_iter().map(|item| (item["metadata"]["name"].as_str().unwrap().to_owned(), item)).collect()
+}
+
+/// Objects from Kubernetes 1.35 get a default with their next write, and bound claims get the condition `Unused`.
+fn forget_what_the_newer_api_adds(path: &str, item: &mut Value) {
+    if let Some(Value::Object(update)) = item.pointer_mut("/spec/updateStrategy/rollingUpdate") {
+        update.entry("maxUnavailable").or_insert(1.into());
+    }
+    if path.ends_with("persistentvolumeclaims") {
+        item["status"]["conditions"].take();
+        item["metadata"]["resourceVersion"].take();
+        item["metadata"]["managedFields"].take();
+    }
 }
 
 fn compare(cluster: &Cluster, expected: &Value) {
@@ -107,12 +130,11 @@ fn compare(cluster: &Cluster, expected: &Value) {
     }
     for (path, content) in expected["pushedImage"].as_object().into_iter().flatten() {
         let served = cluster.kubectl(0, &["get", "--raw", path]).unwrap();
-        assert!(*content == served, "{path}:\nexpected {content}\nfound    {served:?}");
+        assert!(content.as_str().unwrap().trim_end() == served, "{path}:\nexpected {content}\nfound    {served:?}");
     }
     assert_eq!(cluster.token("token"), expected["joinToken"]);
-    if let Some(version) = expected.get("clusterVersion") {
-        assert_eq!(*version, cluster_version(cluster));
-    }
+    let version = expected["clusterVersion"].as_u64().unwrap_or_default().max(CLUSTER_VERSIONS.min.into());
+    assert_eq!(cluster_version(cluster), version);
 }
 
 fn cluster_version(cluster: &Cluster) -> u64 {
@@ -198,73 +220,7 @@ fn the_sealed_copy_of_each_release_is_restored_with_only_its_passphrase() {
 
 fn finalize(cluster: &Cluster) {
     assert_eventually!(60, "the upgrade is finalized", cluster.hosts[0].coracle(&["upgrade", "--finalize"]));
-    served::assert_serves(cluster, kubernetes::MINOR);
-}
-
-#[test]
-fn the_data_directory_of_the_emulated_release_gets_the_newer_api_when_it_is_finalized() {
-    let (mut cluster, _) = open(&archive_directory().join(EMULATED_ARCHIVE), "stopped", &copy_data_directory);
-    served::assert_serves(&cluster, kubernetes::EMULATED_MINOR);
-    stored::create(&cluster);
-    finalize(&cluster);
-    stored::update_everything(&cluster, "finalized");
-    new_kinds_are_collected(&cluster);
-    cluster.hosts[0].assert_alive();
-    assert_eq!(super::upgrade::restarts(&cluster), 0);
-}
-
-#[test]
-fn a_snapshot_from_before_finalizing_brings_back_the_older_api() {
-    let (mut cluster, _) = open(&archive_directory().join(EMULATED_ARCHIVE), "stopped", &copy_data_directory);
-    let saved = cluster.hosts[0].coracle(&["snapshot", "save"]).unwrap();
-    finalize(&cluster);
-    cluster.hosts[0].coracle(&["snapshot", "restore", saved.split_whitespace().next().unwrap()]).unwrap();
-    cluster.wait_ready(0);
-    served::assert_serves(&cluster, kubernetes::EMULATED_MINOR);
-    finalize(&cluster);
-}
-
-/// The controllers of garbage and of namespaces were started before these kinds were served.
-fn new_kinds_are_collected(cluster: &Cluster) {
-    let (bundles, maps) = ("/apis/certificates.k8s.io/v1/clustertrustbundles", format!("{SHOP}/configmaps"));
-    let create = |path: &str, object: &Value| {
-        let (status, created) = served::send(cluster, 0, Method::POST, path, object).unwrap();
-        assert_eq!(status, 201, "{created}");
-        created
-    };
-    let is_gone = |path: &str| {
-        assert_eventually!(120, format!("{path} is deleted"), {
-            let object = served::read(cluster, 0, path)?;
-            if object.is_null() { Ok(()) } else { Err(object.to_string()) }
-        });
-    };
-    let owner = create(bundles, &served::trust_bundle(cluster, "owner"));
-    let reference = json!({"apiVersion": owner["apiVersion"], "kind": owner["kind"], "name": "owner", "uid": owner["metadata"]["uid"]});
-    let metadata = json!({"name": "dependent", "ownerReferences": [reference]});
-    let mut bundle = served::trust_bundle(cluster, "dependent");
-    bundle["metadata"] = metadata.clone();
-    create(bundles, &bundle);
-    create(&maps, &json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata}));
-    cluster.kubectl(0, &["delete", "--raw", &format!("{bundles}/owner")]).unwrap();
-    is_gone(&format!("{bundles}/dependent"));
-    is_gone(&format!("{maps}/dependent"));
-
-    let stub = rcgen::CertificateParams::default()
-        .serialize_request(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
-        .unwrap();
-    let stub: &[u8] = stub.der();
-    let spec = json!({"signerName": "example.test/signer", "podName": "p", "podUID": "1", "serviceAccountName": "default",
-        "serviceAccountUID": "2", "nodeName": "n", "nodeUID": "3", "maxExpirationSeconds": 3600,
-        "stubPKCS10Request": base64::engine::general_purpose::STANDARD.encode(stub)});
-    let requests = "/apis/certificates.k8s.io/v1/namespaces/brief/podcertificaterequests";
-    cluster.kubectl(0, &["create", "namespace", "brief"]).unwrap();
-    let kind = "PodCertificateRequest";
-    create(
-        requests,
-        &json!({"apiVersion": "certificates.k8s.io/v1", "kind": kind, "metadata": {"name": "p"}, "spec": spec}),
-    );
-    cluster.kubectl(0, &["delete", "namespace", "brief", "--timeout=120s"]).unwrap();
-    assert_eq!(served::read(cluster, 0, &format!("{requests}/p")), Ok(Value::Null));
+    assert_eq!(cluster_version(cluster), u64::from(CLUSTER_VERSIONS.max));
 }
 
 fn runs_a_new_pod(cluster: &Cluster, node: &str) {
@@ -317,8 +273,6 @@ fn a_cluster_of_the_previous_release_is_upgraded_machine_by_machine() {
         probes.add(*pod, format!("call from {node}"), move |_| call(service));
     }
     let version = cluster_version(&cluster);
-    let previous_minor = served::minor(&cluster);
-    served::forget_strict_validation(&cluster);
     let kubeconfig = cluster.hosts[0].coracle(&["kubeconfig", "--user=colleague"]).unwrap();
     let token = kubeconfig.lines().find_map(|line| line.trim().strip_prefix("token: ")).unwrap();
     let load = Load::start(&cluster, 2, &[client]);
@@ -364,7 +318,7 @@ fn a_cluster_of_the_previous_release_is_upgraded_machine_by_machine() {
     assert_eq!(cluster_version(&cluster), version, "the version must not rise within the rollback window");
     assert_eq!(user_of(&cluster, token), "colleague");
 
-    served::assert_serves(&cluster, previous_minor);
+    served::assert_current(&cluster);
     finalize(&cluster);
     assert_eq!(containers(&cluster), before);
     scale(&cluster, 12);

@@ -13,7 +13,7 @@ use crate::harness::run;
 use crate::offsite::Storage;
 
 /// The archives in `tests/releases` that hold the backup of a volume.
-const RELEASES_WITH_BACKUPS: [&str; 1] = ["20c042b"];
+const RELEASES_WITH_BACKUPS: [&str; 2] = ["20c042b", "08d1eb7"];
 
 impl Site {
     /// Ends the machine with its pods and its disk.

@@ -81,30 +81,6 @@ part_conformance-ha-kills() { chosen_tests; upstream_tests five-with-kills --nam
 # Some of upstream's tests fail if a kill closes their connection, so here it precedes them.
 short_conformance-ha-kills() { grep -F '[sig-apps]' "$conformance_names" | sample_tests 4; PROCS=4 upstream_tests five-after-kill --names "$log/names"; }
 
-unpack_emulated_kit() { # commit
-	mkdir "$tools/emulated-kit" && git archive "$1" tests | tar -x -C "$tools/emulated-kit"
-}
-tools_for_conformance-emulated() {
-	use_previous_binary "$emulated_release"
-	install_kubectl
-	install_pinned emulated-kit '' unpack_emulated_kit "$emulated_release"
-	"$tools/emulated-kit/tests/conformance/build" test
-}
-emulated_tests() { # a selection from the emulated release's own kit, which runs after an upgrade that is not finalized
-	local dir=$log/hosts
-	use_binary
-	CORACLE_BIN=$PREVIOUS_BIN tests/hosts up "$dir" 1 1
-	# The agent keeps the previous release.
-	tests/hosts stop "$dir" s1
-	tests/hosts start "$dir" s1
-	tests/hosts ready "$dir" s1
-	tests/hosts enter "$dir" s1 "$CORACLE_BIN" upgrade --status --config /dev/null --data-dir "$dir/s1/data" | grep 'when the cluster version rises'
-	timeout 3600 "$tools/emulated-kit/tests/conformance/run" "$dir/kubeconfig" "$@" --procs "${PROCS:-6}" \
-		--in "$(tests/hosts netns "$dir" s1)" --out "$log/$part-results"
-}
-part_conformance-emulated() { emulated_tests --rung 1; }
-short_conformance-emulated() { emulated_tests --feature 'field validation' --feature 'device claims API'; }
-
 select_feature_tests() {
 	local focus
 	tests/conformance/run /dev/null --focus . --dry-run | grep -vE '\[(Conformance|Alpha|Feature:OffByDefault)\]' >"$log/candidates"

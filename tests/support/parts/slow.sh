@@ -76,8 +76,6 @@ short_faults() {
 }
 
 previous_release=08d1eb75
-# The last release of the Kubernetes version that this one emulates until an upgrade is finalized.
-emulated_release=bfa8b85b
 use_previous_binary() { # commit; PREVIOUS_BIN saves the build
 	PREVIOUS_BIN=${PREVIOUS_BIN:-$(tests/support/build-commit "$1")}
 	export PREVIOUS_BIN
@@ -85,9 +83,6 @@ use_previous_binary() { # commit; PREVIOUS_BIN saves the build
 tools_for_previous-release() { use_previous_binary $previous_release; }
 part_previous-release() { stories --test-threads=1 --ignored --nocapture cluster::releases::; }
 short_previous-release() { stories --ignored --nocapture cluster::releases::command::a_server_and_an_agent_; }
-tools_for_emulated-release() { use_previous_binary $emulated_release; }
-part_emulated-release() { part_previous-release; }
-short_emulated-release() { short_previous-release; }
 
 tools_for_accidents() { install_packages vde-switch vde-wirefilter; }
 part_accidents() { stories --ignored --nocapture --skip=::outages:: cluster::accidents::; }

@@ -614,6 +614,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_static_pod_keeps_the_class_that_an_earlier_rule_gave_it() {
+        let node = TestNode::new();
+        let spec = "{resources: {}, containers: [{name: c, image: i, resources: {requests: {memory: 1Mi}}}]}";
+        let file = node.context.config.agent_dir().join("pod-manifests/web.yaml");
+        std::fs::write(&file, format!("metadata: {{name: web}}\nspec: {spec}")).unwrap();
+        node.until("shown", |node| node.status("web-node").phase.as_deref() == Some("Running")).await;
+        let pod_dir = std::fs::read_dir(&node.context.volumes.pods_dir).unwrap().next().unwrap().unwrap();
+        let copy = pod_dir.path().join(coracle_volumes::pod_copy::FILE);
+        std::fs::write(&copy, std::fs::read_to_string(&copy).unwrap().replace("Burstable", "BestEffort")).unwrap();
+        let is_kept = |node: &TestNode| {
+            node.statuses.read().values().any(|it| it.status.qos_class.as_deref() == Some("BestEffort"))
+        };
+        assert!(!is_kept(&node));
+        node.restart().until("adopted with its class", is_kept).await;
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn annotations_make_no_static_pod_and_no_mirror() {
         let node = TestNode::new();
         let file = node.context.config.agent_dir().join("pod-manifests/web.yaml");

@@ -2,15 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use coracle_apimachinery::kubernetes::MINOR;
-use serde_json::{Value, json};
-
 use super::super::hosts::{Cluster, Role};
 use super::super::pod_routes::WebPod;
 use super::super::upgrade::fleet::{AGENTS, Fleet, SERVERS};
 use super::super::upgrade::publisher::Publisher;
 use super::super::upgrade::{add, agents, installed, restarts, upgrade};
-use super::served::{self, items, pod, read};
+use super::served::{self, items, read};
 use super::stored::{self, Resources};
 use super::workloads::{self, Inventory};
 use crate::assert_eventually;
@@ -27,8 +24,7 @@ fn a_cluster_of_the_previous_release_is_upgraded_rolled_back_upgraded_and_finali
     stored::create(&fleet.cluster);
     let resources = stored::resources(&fleet.cluster);
     let mut inventory = Inventory::of(&fleet.cluster);
-    let previous_minor = served::minor(&fleet.cluster);
-    check(&fleet.cluster, &resources, &mut inventory, "previous", previous_minor);
+    check(&fleet.cluster, &resources, &mut inventory, "previous");
 
     for (stage, argument, phase, version) in [
         ("upgraded", release.as_str(), "upgraded", "0.2.0"),
@@ -37,7 +33,7 @@ fn a_cluster_of_the_previous_release_is_upgraded_rolled_back_upgraded_and_finali
     ] {
         fleet.run(&[argument]).unwrap();
         fleet.settles(phase, version);
-        check(&fleet.cluster, &resources, &mut inventory, stage, previous_minor);
+        check(&fleet.cluster, &resources, &mut inventory, stage);
     }
 
     // The command visits every machine that it knows, but one that joins later keeps its binary.
@@ -51,11 +47,8 @@ fn a_cluster_of_the_previous_release_is_upgraded_rolled_back_upgraded_and_finali
 
     let restarts_before = restarts(&fleet.cluster);
     assert_eventually!(60, "the upgrade is finalized", upgrade(&fleet.cluster.hosts[0], &["--finalize"]));
-    check(&fleet.cluster, &resources, &mut inventory, "finalized", MINOR);
+    check(&fleet.cluster, &resources, &mut inventory, "finalized");
     scaling_adds_no_revision(&fleet.cluster, &inventory);
-    if previous_minor < MINOR {
-        the_old_agent_gets_only_pods_that_it_can_run(&fleet.cluster);
-    }
     for host in SERVERS.into_iter().chain(AGENTS).chain([old_agent]) {
         fleet.cluster.hosts[host].assert_alive();
     }
@@ -69,9 +62,8 @@ fn a_server_and_an_agent_keep_their_pods_through_an_upgrade_a_rollback_and_final
     let (publisher, mut cluster) = (Publisher::after(super::previous_binary()), Cluster::empty());
     let machines = [Role::Server, Role::Agent].map(|role| add(&mut cluster, &publisher, role, &[]));
     let [near, far] = machines.map(|host| WebPod::start(&cluster, host, &cluster.hosts[host].name));
-    served::forget_strict_validation(&cluster);
     let (server, release) = (&cluster.hosts[0], publisher.release("0.2.0"));
-    let (previous_minor, containers) = (served::minor(&cluster), super::containers(&cluster));
+    let containers = super::containers(&cluster);
     for (argument, version) in [(release.as_str(), "0.2.0"), ("--rollback", "0.1.0"), (release.as_str(), "0.2.0")] {
         if argument == release {
             assert_eventually!(120, "the cluster is healthy", upgrade(server, &[argument, "--dry-run"]));
@@ -80,7 +72,7 @@ fn a_server_and_an_agent_keep_their_pods_through_an_upgrade_a_rollback_and_final
         for host in &cluster.hosts {
             assert_eq!(installed(host.program.as_ref().unwrap()), version, "{}", host.name);
         }
-        served::assert_serves(&cluster, previous_minor);
+        served::assert_current(&cluster);
         near.reaches(&far.url());
         assert_eq!(super::containers(&cluster), containers, "after {argument}");
     }
@@ -95,11 +87,11 @@ fn the_previous_release_returns_if_no_agent_reaches_the_new_server() {
 }
 
 /// The updates make the controllers visit each workload. They have done so when the workloads created afterwards are ready.
-fn check(cluster: &Cluster, resources: &Resources, inventory: &mut Inventory, stage: &str, minor: u32) {
+fn check(cluster: &Cluster, resources: &Resources, inventory: &mut Inventory, stage: &str) {
     println!("== {stage}");
-    served::assert_serves(cluster, minor);
+    served::assert_current(cluster);
     let upgraded = SERVERS.into_iter().chain(AGENTS).map(|host| cluster.hosts[host].name.as_str());
-    let expected: BTreeSet<&str> = upgraded.filter(|_| minor == MINOR).collect();
+    let expected: BTreeSet<&str> = upgraded.collect();
     assert_eventually!(120, format!("the nodes that declare features are {expected:?}"), {
         let nodes = read(cluster, 0, "/api/v1/nodes")?;
         let declaring = items(&nodes, "items").iter().filter(|node| node["status"]["declaredFeatures"][0].is_string());
@@ -114,7 +106,7 @@ fn check(cluster: &Cluster, resources: &Resources, inventory: &mut Inventory, st
     inventory.advance(cluster, stage, Some(stage));
 }
 
-/// For templates that were hashed by the previous release, and by this one while it emulated that.
+/// For templates that were hashed by the previous release, and by this one.
 fn scaling_adds_no_revision(cluster: &Cluster, before: &Inventory) {
     for stage in ["previous", "upgraded"] {
         for kind in ["deployment", "statefulset"] {
@@ -124,37 +116,4 @@ fn scaling_adds_no_revision(cluster: &Cluster, before: &Inventory) {
         }
     }
     assert_eq!(Inventory::of(cluster).revisions(), before.revisions());
-}
-
-fn the_old_agent_gets_only_pods_that_it_can_run(cluster: &Cluster) {
-    let trusting = |name: &str, mut spec: Value| {
-        spec["volumes"] = json!([served::trust_volume()]);
-        let mut trusting = pod(name, spec);
-        trusting["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "trust", "mountPath": "/trust"}]);
-        trusting
-    };
-    let bound = json!({"nodeSelector": {"kubernetes.io/hostname": OLD_AGENT}});
-    let term =
-        json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [OLD_AGENT]}]});
-    let preferred = json!({"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": term}]});
-    for object in [
-        served::trust_bundle(cluster, "roots"),
-        pod("ordinary", bound.clone()),
-        trusting("requires", bound),
-        trusting("prefers", json!({"affinity": {"nodeAffinity": preferred}})),
-    ] {
-        cluster.apply(0, &object.to_string());
-    }
-    cluster.kubectl(0, &["wait", "--for=condition=Ready", "pod/ordinary", "pod/prefers", "--timeout=300s"]).unwrap();
-    for server in SERVERS {
-        assert_eventually!(60, "a command runs", cluster.kubectl(server, &["exec", "ordinary", "--", "/bin/true"]));
-    }
-    assert_ne!(cluster.kubectl(0, &["get", "pod", "prefers", "-o", "jsonpath={.spec.nodeName}"]).unwrap(), OLD_AGENT);
-    let roots = cluster.kubectl(0, &["exec", "prefers", "--", "/bin/cat", "/trust/roots.pem"]).unwrap();
-    assert!(roots.contains("BEGIN CERTIFICATE"), "{roots}");
-    assert_eventually!(60, "the pod that requires the old agent stays unscheduled", {
-        let reason = r#"jsonpath={.status.conditions[?(@.type=="PodScheduled")].reason}"#;
-        let reason = cluster.kubectl(0, &["get", "pod", "requires", "-o", reason])?;
-        if reason == "Unschedulable" { Ok(()) } else { Err(reason) }
-    });
 }

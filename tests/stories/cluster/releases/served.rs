@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::super::hosts::Cluster;
 use crate::assert_eventually;
 
-/// Group versions and resources that the emulated release lacks.
+/// Group versions and resources that Kubernetes 1.35 lacks.
 const NEW_KINDS: [(&str, &str); 5] = [
     ("admissionregistration.k8s.io/v1", "mutatingadmissionpolicies"),
     ("certificates.k8s.io/v1", "clustertrustbundles"),
@@ -58,18 +58,11 @@ pub fn pod(name: &str, mut spec: Value) -> Value {
 }
 
 /// A volume with the ClusterTrustBundle `roots` in the file `roots.pem`.
-pub fn trust_volume() -> Value {
+fn trust_volume() -> Value {
     json!({"name": "trust", "projected": {"sources": [{"clusterTrustBundle": {"name": "roots", "path": "roots.pem"}}]}})
 }
 
-/// A ClusterTrustBundle with the cluster's own authority.
-pub fn trust_bundle(cluster: &Cluster, name: &str) -> Value {
-    let roots = read(cluster, 0, "/api/v1/namespaces/default/configmaps/kube-root-ca.crt").unwrap();
-    json!({"apiVersion": "certificates.k8s.io/v1", "kind": "ClusterTrustBundle", "metadata": {"name": name},
-        "spec": {"trustBundle": roots["data"]["ca.crt"]}})
-}
-
-/// Each difference between the two versions, and whether this server behaves as the newer one.
+/// Each difference from Kubernetes 1.35, and whether this server behaves as the newer one.
 fn differences(cluster: &Cluster, server: usize) -> Result<Vec<(String, bool)>, String> {
     let mut found = Vec::new();
     for (group_version, resource) in NEW_KINDS {
@@ -104,45 +97,28 @@ fn differences(cluster: &Cluster, server: usize) -> Result<Vec<(String, bool)>, 
     Ok(found)
 }
 
-/// The minor version of Kubernetes that the first server reports.
-pub fn minor(cluster: &Cluster) -> u32 {
-    let version = assert_eventually!(60, "the version is served", read(cluster, 0, "/version"));
-    version["minor"].as_str().unwrap().parse().unwrap()
-}
-
 /// Creates a pod with leading zeros in an address, as a dry run.
-fn try_leading_zeros(cluster: &Cluster, server: usize, flags: &[&str]) -> Result<String, String> {
+fn try_leading_zeros(cluster: &Cluster, server: usize) -> Result<String, String> {
     let overrides = format!(r#"--overrides={{"spec": {LEADING_ZEROS}}}"#);
     let legacy = ["run", "legacy", "--image=coracle.local/hello", "--dry-run=server", overrides.as_str()];
-    cluster.kubectl(server, &[&legacy[..], flags].concat())
+    cluster.kubectl(server, &legacy)
 }
 
-/// Makes a new cluster accept what one that began with the emulated release may have stored.
+/// Makes a cluster of the previous release accept what one that began with Kubernetes 1.35 may have stored.
 pub fn forget_strict_validation(cluster: &Cluster) {
     cluster.kubectl(0, &["annotate", "namespace", "kube-system", "defaults.coracle.io/strict-validation-"]).unwrap();
     for server in cluster.servers() {
-        assert_eventually!(60, "validation is lenient", try_leading_zeros(cluster, server, &[]));
+        assert_eventually!(60, "validation is lenient", try_leading_zeros(cluster, server));
     }
 }
 
-/// Every server of an upgraded cluster behaves as this minor version of Kubernetes.
-pub fn assert_serves(cluster: &Cluster, minor: u32) {
-    let is_new = minor == kubernetes::MINOR;
+/// Every server has the API and the system objects of this release's version of Kubernetes.
+pub fn assert_current(cluster: &Cluster) {
     for server in cluster.servers() {
-        assert_eventually!(60, format!("{} serves 1.{minor}", cluster.hosts[server].name), {
-            let version = read(cluster, server, "/version")?;
-            let has_tag = version["gitVersion"].as_str().unwrap().starts_with(&format!("v1.{minor}."));
-            if !has_tag || version["minor"].as_str().unwrap().parse() != Ok(minor) {
-                return Err(version.to_string());
-            }
-            let mut wrong = differences(cluster, server)?;
-            wrong.retain(|(_, is_shown)| *is_shown != is_new);
-            if wrong.is_empty() { Ok(()) } else { Err(format!("{wrong:?}")) }
+        assert_eventually!(60, format!("{} serves {}", cluster.hosts[server].name, kubernetes::SERIES), {
+            let mut missing = differences(cluster, server)?;
+            missing.retain(|(_, is_shown)| !is_shown);
+            if missing.is_empty() { Ok(()) } else { Err(format!("{missing:?}")) }
         });
-        try_leading_zeros(cluster, server, &[]).expect("an address with leading zeros is accepted");
-        if is_new {
-            let warnings = try_leading_zeros(cluster, server, &["--warnings-as-errors"]).unwrap_err();
-            assert!(warnings.contains("must not have leading 0s"), "{warnings}");
-        }
     }
 }

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use coracle_apimachinery::kubernetes::MINOR;
 use http::Method;
 use serde_json::Value;
 
 use super::super::hosts::Cluster;
 use super::super::load::Load;
-use super::served::{items, minor, read, send};
+use super::served::{items, read, send};
 use crate::assert_eventually;
 
 const OBJECTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stories/cluster/releases/stored.yaml");
@@ -51,11 +50,7 @@ pub fn resources(cluster: &Cluster) -> Resources {
 /// Replaces each stored object and its status by itself with a label that names the stage, in every version. The objects of a
 /// [`Load`] are left to it.
 pub fn update_everything(cluster: &Cluster, stage: &str) {
-    let (mut all, mut updated, mut refusals) = (resources(cluster), 0, Vec::new());
-    if matches!(stage, "previous" | "rolled-back") && minor(cluster) < MINOR {
-        // The emulated release refuses every update of the IPAddress of a Service.
-        all.retain(|(_, resource)| resource != "ipaddresses");
-    }
+    let (all, mut updated, mut refusals) = (resources(cluster), 0, Vec::new());
     for (prefix, resource) in all.iter().filter(|(_, resource)| !resource.contains('/')) {
         let has_status = all.contains(&(prefix.clone(), format!("{resource}/status")));
         let list = get(cluster, &format!("{prefix}/{resource}"));
