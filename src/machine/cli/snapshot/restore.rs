@@ -8,8 +8,8 @@ use clap::Args;
 use coracle_backup::offsite::source;
 use coracle_node::lock::{DataDirLock, pid_file};
 use coracle_raft::aside::{self, Reason};
-use coracle_server::admin::SnapshotRequest;
 use coracle_server::admin::offsite::Operation;
+use coracle_server::admin::{SnapshotRequest, endpoints};
 use coracle_server::reset::{self, RestoreOptions};
 
 use super::{Invocation, runtime};
@@ -134,7 +134,8 @@ impl Invocation {
     fn request_restore(&self, source: &str, is_plain: bool, force: bool) -> anyhow::Result<Option<String>> {
         if force && is_plain {
             let request = SnapshotRequest { file: Some(source.into()), ..SnapshotRequest::default() };
-            return self.local::<serde_json::Value>("restore", &request).map(|_| Some(source.to_owned()));
+            Client::open(&self.instance)?.invoke(endpoints::SNAPSHOTS_RESTORE.with(&request))?;
+            return Ok(Some(source.to_owned()));
         }
         let operation = if force { Operation::Restore } else { Operation::RestoreOnce };
         let mut found = self.remote(operation(source.to_owned()))?;
