@@ -13,7 +13,7 @@ use coracle_server::admin::{SnapshotRequest, endpoints};
 use coracle_server::reset::{self, RestoreOptions};
 
 use super::{Invocation, runtime};
-use crate::cli::client::print_line;
+use crate::cli::client::{Client, print_line};
 use crate::cli::{s3, terminal};
 
 /// How long a server may take to open its port: before the restore, and with it.
