@@ -95,13 +95,6 @@ impl From<ServerHealth> for String {
     }
 }
 
-/// Whether the folder is an agent's.
-pub fn is_agent(data_dir: &Path) -> bool {
-    let is_server = coracle_server::admin_kubeconfig(data_dir).exists()
-        || coracle_server::settings::db(data_dir).join("wal").exists();
-    !is_server && ["agent/servers.json", "agent/client.pem"].iter().any(|name| data_dir.join(name).exists())
-}
-
 /// Prints it; fails when something is wrong.
 pub fn run(data_dir: &Path, output: Output, detail: Detail) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -13,12 +13,10 @@ use coracle_status::certificates::{CertificateState, CertificateView};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::agent_status::is_agent;
 use super::client::{Client, Instance, age, print_table};
 use super::rotate_ca::{self, RotateCaArgs};
+use crate::configuration::{AGENT_CERTIFICATE, is_agent};
 
-/// The certificate and key of an agent, in its data folder.
-pub(crate) const AGENT_CERTIFICATE: &str = "agent/client.pem";
 /// How long a running agent may take to get another certificate, and how often that is checked.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -20,7 +20,7 @@ use coracle_http::client::{Http1Options, http1_once};
 use coracle_http::kubeconfig::KubeconfigError;
 use coracle_http::kubeconfig_file::first_entries;
 use coracle_node::lock::{DataDirLock, pid_file};
-use coracle_node::restart_notice;
+use coracle_node::{DATA_DIR, restart_notice};
 use coracle_server::admin::endpoints;
 use coracle_server::admin_kubeconfig;
 use http::{Method, Request, Response, header};
@@ -33,8 +33,8 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::net::TcpStream;
 
-use super::args::DATA_DIR;
 use super::terminal;
+use crate::configuration::is_agent;
 
 /// The longest response, in bytes.
 pub const MAX_RESPONSE: usize = 64 << 20;
@@ -89,7 +89,7 @@ impl Client {
         let data_dir = instance.data_dir.clone();
         let path = admin_kubeconfig(&data_dir);
         require_access(&data_dir)?;
-        if super::agent_status::is_agent(&data_dir) {
+        if is_agent(&data_dir) {
             bail!("{} is the data directory of an agent: run this command on a server", data_dir.display());
         }
         if !path.exists() && coracle_server::settings::db(&data_dir).join("wal").exists() {

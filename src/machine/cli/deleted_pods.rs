@@ -15,10 +15,10 @@ use coracle_apimachinery::status::Status;
 use coracle_common::cluster_client::{Caller, Cluster, refusal};
 use coracle_common::deleted_pods::{DeletedPod, List, PATH, Purge};
 use coracle_diagnosis::Kind;
+use coracle_node::DATA_DIR;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 
-use super::args::DATA_DIR;
 use super::choice::{self, Effect};
 use super::client::{MAX_RESPONSE, Output, age, print_line, print_table};
 use super::instance::Lookup;

@@ -8,8 +8,9 @@ use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
-use super::args::{CONFIG, Cli, Command};
+use super::args::{Cli, Command};
 use super::uninstall;
+use crate::configuration::CONFIG;
 use crate::configuration::sources::{find_flag, variable, variable_of};
 use crate::configuration::value::{self, Origin, Value};
 use crate::configuration::{self, process_environment};
@@ -131,7 +132,7 @@ impl Lookup {
     /// # Errors
     /// The configuration cannot be read.
     pub fn kubeconfig(&self) -> anyhow::Result<PathBuf> {
-        Ok(self.text("write-kubeconfig")?.map_or_else(|| super::args::KUBECONFIG.into(), PathBuf::from))
+        Ok(self.text("write-kubeconfig")?.map_or_else(|| crate::configuration::KUBECONFIG.into(), PathBuf::from))
     }
 }
 

@@ -6,8 +6,8 @@ use std::path::Path;
 use clap::ValueEnum;
 use coracle_node::lock::DataDirLock;
 
-use super::{agent_status, uninstall};
-use crate::configuration::{self, Configuration, Role};
+use super::uninstall;
+use crate::configuration::{self, Configuration, Role, is_agent};
 
 /// How a server or an agent is started.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ impl Invocation {
         let flags = [("data-dir", data_dir)].into_iter().chain(config.map(|path| ("config", path)));
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         Invocation {
-            role: if agent_status::is_agent(data_dir) { Role::Agent } else { Role::Server },
+            role: if is_agent(data_dir) { Role::Agent } else { Role::Server },
             arguments: flags.map(|(name, path)| format!("--{name}={}", path.display())).collect(),
             environment: std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect(),
         }

@@ -12,16 +12,10 @@ use tracing_subscriber::fmt::{FmtContext, FormattedFields};
 use tracing_subscriber::registry::LookupSpan;
 
 use super::terminal::LogFields;
+use crate::configuration::flags::log::LogFormat;
 
 /// Bytes of a message or a field in JSON, before escaping. journald splits lines at 48 KiB.
 const MAX_TEXT: usize = 16 * 1024;
-
-/// `--log-format`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum LogFormat {
-    Text,
-    Json,
-}
 
 /// The fields of an event or a span.
 #[derive(Default)]

@@ -5,15 +5,16 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use clap::{ArgAction, Args, ValueEnum};
+use clap::ValueEnum;
 use coracle_apiserver::audit::rotate::{LogFile, Rotation};
 use coracle_common::findings::Finding;
 use coracle_node::upgrade::guard;
 use parking_lot::Mutex;
 use tracing::Level;
 
-use super::log_format::{self, LogFormat};
+use super::log_format;
 use super::{log_filter, terminal};
+use crate::configuration::flags::log::{LogFormat, LoggingArgs};
 use crate::configuration::{self, Role};
 
 /// The limits of k3s.
@@ -23,20 +24,6 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The format and the destination of the log, once it has started.
 static LOG: OnceLock<(LogFormat, Output)> = OnceLock::new();
-
-/// Where the log goes.
-#[derive(Debug, Args)]
-pub struct LoggingArgs {
-    /// Log to this file instead of standard error; it is rotated at 50 MiB
-    #[arg(long, short, value_name = "FILE")]
-    pub log: Option<PathBuf>,
-    /// Log to standard error in addition to the file given by --log
-    #[arg(long, value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set)]
-    pub alsologtostderr: bool,
-    /// Format of the log; json writes one object per line
-    #[arg(long, value_enum, default_value = "text", value_name = "FORMAT")]
-    pub log_format: LogFormat,
-}
 
 /// Receives one whole entry with each write.
 #[derive(Clone, Default)]

@@ -12,8 +12,9 @@ use coracle_raft::Takeover;
 use coracle_server::admin::endpoints;
 use coracle_server::settings::db;
 
-use super::agent_status;
 use super::client::{Client, Instance, print_line};
+use crate::configuration::flags::node;
+use crate::configuration::is_agent;
 
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -64,7 +65,7 @@ pub fn takeover(instance: &Instance, force: bool) -> anyhow::Result<()> {
 
 /// Saves where the servers are.
 pub fn locate(data_dir: &Path, addresses: &[String]) -> anyhow::Result<()> {
-    let dir = data_dir.join(if agent_status::is_agent(data_dir) { "agent" } else { "server" });
+    let dir = data_dir.join(if is_agent(data_dir) { "agent" } else { "server" });
     if !dir.try_exists().with_context(|| format!("read {}", dir.display()))? {
         bail!(
             "--data-dir {:?} holds no server or agent: to join a cluster, use --server and --token",
@@ -83,7 +84,7 @@ pub fn address(text: &str) -> Result<String, String> {
         Ok(ip) => format!("https://[{ip}]"),
         Err(_) => format!("https://{}", text.strip_prefix("https://").unwrap_or(text)),
     };
-    let address = super::node::server_address(&url).ok().filter(|_| !text.contains([',', ' ']));
+    let address = node::server_address(&url).ok().filter(|_| !text.contains([',', ' ']));
     address.ok_or_else(|| "expected HOST or HOST:PORT, such as 192.0.2.1".to_owned())
 }
 

@@ -4,35 +4,17 @@
 //!
 //! | file | what it holds |
 //! | --- | --- |
-//! | [`args`] | every command and flag, once: help, completion and configuration keys follow from it |
-//! | [`help`] | which flags `-h` shows |
+//! | [`args`] | every command, once: help and completion follow from it |
+//! | [`help`] | the last line of the help of a start |
 //! | `groups` | the list of commands in `--help` |
 //! | `examples` | the examples in the help of each command |
 //! | `duration` | the durations of commands, which may lack a unit |
-//! | [`access`] | flags of authentication and authorization |
-//! | [`alert`] | flags of alerts, and `coracle alert` |
-//! | [`acme`] | flags of the certificates for routes |
-//! | [`admission`] | flags of the admission plug-ins |
-//! | [`audit`] | flags of the audit log |
-//! | [`helm`] | flags of the Helm controller |
-//! | [`cluster`] | flags of the cluster-wide settings |
-//! | [`control_plane`] | flags of service account tokens and of the controllers |
-//! | [`s3`] | flags of snapshots in S3 |
-//! | [`node_identity`] | flags about the names of a node |
-//! | `registered_name` | the name that a machine keeps when its host name changes |
-//! | [`kubeconfig`] | checks of the flags about the users' kubeconfig |
+//! | [`alert`] | `coracle alert` |
+//! | [`s3`] | the S3 settings of a stopped instance |
 //! | `log_filter` | `--verbose` and `CORACLE_LOG` |
 //! | [`log_format`] | an entry of the log as text or JSON |
 //! | [`logging`] | the log of a server or an agent |
-//! | [`node_images`] | flags about the images of a node |
-//! | [`node_ingress`] | flags of its ingress proxy |
-//! | `standard_dirs` | which instance has `/var/lib/kubelet` and `/var/log/pods` |
-//! | [`node_logs`] | flags about the logs of its containers |
-//! | [`node_resources`] | flags about its reserves and its shutdown |
 //! | `other_instances` | what a start must not take from another instance of the machine |
-//! | [`settings`] | raw flags become checked [`coracle_server::Settings`], all faults reported together |
-//! | [`node`] | flags that server and agent share |
-//! | [`agent`] | `coracle agent` |
 //! | [`start`] | from the configuration to a running process; `coracle show-config` |
 //! | `restart_check` | what `show-config` also checks beside a running instance |
 //! | `stopped` | `coracle status` while the process is down or waiting |
@@ -64,22 +46,15 @@
 //! | [`upgrade`] | `coracle upgrade` |
 //! | [`version`] | `coracle version` |
 
-pub mod access;
-pub mod acme;
-pub mod admission;
-pub mod agent;
 pub mod agent_status;
 pub mod alert;
 pub mod args;
-pub mod audit;
 pub mod certificate;
 pub mod check_config;
 pub mod choice;
 pub mod client;
 pub mod clock;
-pub mod cluster;
 mod cluster_reset;
-pub mod control_plane;
 pub mod credentials;
 pub mod dashboard;
 pub mod deleted_pods;
@@ -87,13 +62,11 @@ pub mod dev;
 mod duration;
 mod examples;
 mod groups;
-pub mod helm;
 pub mod help;
 pub mod images;
 pub mod install;
 pub mod instance;
 mod invocation;
-pub mod kubeconfig;
 pub mod kubectl;
 mod log_filter;
 pub mod log_format;
@@ -102,15 +75,8 @@ pub mod machines;
 pub mod member;
 mod member_recovery;
 pub mod migrate;
-pub mod node;
-pub mod node_identity;
-pub mod node_images;
-pub mod node_ingress;
-pub mod node_logs;
-pub mod node_resources;
 mod other_instances;
 pub mod ready;
-mod registered_name;
 pub mod report;
 pub mod reset_identity;
 mod restart_check;
@@ -118,9 +84,7 @@ pub mod revoke;
 pub mod rotate_ca;
 pub mod s3;
 pub mod secrets_encrypt;
-pub mod settings;
 pub mod snapshot;
-mod standard_dirs;
 pub mod start;
 pub mod status;
 pub mod stop_pods;

@@ -6,9 +6,9 @@ use coracle_common::findings::{self, Code};
 use coracle_node::lock::DataDirLock;
 use http::Method;
 
-use super::agent_status;
 use super::client::{Client, Instance, print_line};
 use super::status::verdict::Verdict;
+use crate::configuration::is_agent;
 
 /// Exit code while the node has a blocking finding.
 const BLOCKED: u8 = 3;
@@ -29,7 +29,7 @@ pub fn run(instance: &Instance) -> anyhow::Result<ExitCode> {
     if report.findings.iter().any(|finding| finding.blocking) {
         return Ok(ExitCode::from(BLOCKED));
     }
-    if !agent_status::is_agent(&instance.data_dir) {
+    if !is_agent(&instance.data_dir) {
         Client::open(instance)?.without_waiting().send(Method::GET, "/readyz", &()).map_err(|error| {
             let text = error.to_string();
             let failed: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("[-]")).collect();

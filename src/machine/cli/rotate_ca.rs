@@ -11,8 +11,8 @@ use coracle_server::admin::endpoints;
 use coracle_server::rotation::Request;
 use coracle_status::rotation::{Follower, Kind, RotationView};
 
-use super::agent_status::is_agent;
 use super::client::{Client, Instance, Output, age, print_line, print_table};
+use crate::configuration::is_agent;
 
 /// How often and how long progress is shown; the cluster goes on without us.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);

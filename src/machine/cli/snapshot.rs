@@ -19,8 +19,9 @@ use coracle_server::admin::{SnapshotRequest, endpoints};
 use serde::de::DeserializeOwned;
 
 use super::client::{Client, Instance, Output, print_line, print_table};
-use super::s3::{self, S3Args};
+use super::s3;
 use super::terminal;
+use crate::configuration::flags::s3::S3Args;
 
 /// `coracle snapshot`.
 #[derive(Debug, Args)]

@@ -2,17 +2,19 @@
 
 use std::process::ExitCode;
 
-use clap::Args;
+use clap::{Args, Parser};
 use coracle_common::findings::Code;
 use coracle_node::disk::Disk;
 use coracle_node::lock::DataDirLock;
 use coracle_node::service_watchdog;
 
+use super::args::Cli;
 use super::client::print_line;
 use super::instance::Lookup;
 use super::invocation::Invocation;
-use super::{logging, node_identity, restart_check, runtime, stopped};
-use crate::configuration::{Checked, Configuration, Role, named_files, process_environment};
+use super::{logging, restart_check, runtime, stopped};
+use crate::configuration::flags::{node, node_identity, standard_dirs};
+use crate::configuration::{Checked, Configuration, HelpRequest, Role, named_files, process_environment};
 
 /// `coracle show-config`.
 #[derive(Debug, Args)]
@@ -40,13 +42,13 @@ pub fn run(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
 fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
     // It comes first, because the timeout already runs and everything below may wait for a slow disk.
     service_watchdog::start()?;
-    let mut configuration = Configuration::load(role, arguments, &process_environment)?;
+    let mut configuration = load(role, arguments)?;
     let node = configuration.node_args()?;
     let log_fault = logging::start(node.verbose, &node.logging);
-    configuration.protect_files(&std::path::Path::new(super::args::CONFIG).with_file_name(""));
+    configuration.protect_files(&std::path::Path::new(crate::configuration::CONFIG).with_file_name(""));
     super::reset_identity::check_finished(&node.data_dir)?;
     coracle_node::state_files::repair(&node.data_dir);
-    let name = node.node_name.clone().map_or_else(super::node::host_name, Ok)?;
+    let name = node.node_name.clone().map_or_else(node::host_name, Ok)?;
     if node.identity.wants_id(&name, &node.data_dir) && !configuration.is_member() {
         node_identity::create_id(&node.data_dir).map_err(|error| configuration.locate(&error))?;
     }
@@ -63,8 +65,8 @@ fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
     }
     match &mut checked {
         Checked::Server(all) if !all.agent => {}
-        Checked::Server(all) => super::standard_dirs::claim(&all.data_dir, &mut all.node),
-        Checked::Agent(all) => super::standard_dirs::claim(&all.data_dir, &mut all.node),
+        Checked::Server(all) => standard_dirs::claim(&all.data_dir, &mut all.node),
+        Checked::Agent(all) => standard_dirs::claim(&all.data_dir, &mut all.node),
     }
     let findings = match &checked {
         Checked::Server(settings) => &settings.node.findings,
@@ -95,7 +97,7 @@ fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
 
 /// Checks the configuration as a start does, and prints `NAME=VALUE` lines without secrets.
 pub fn show_config(args: &ShowConfigArgs) -> anyhow::Result<ExitCode> {
-    let mut configuration = Configuration::load(args.role, &args.flags, &process_environment)?;
+    let mut configuration = load(args.role, &args.flags)?;
     let checked = configuration.check()?;
     let (data_dir, node, server, has_token, has_node) = match &checked {
         Checked::Server(all) => (&all.data_dir, &all.node, &all.server, all.token.is_some(), all.agent),
@@ -134,4 +136,14 @@ fn of_service(role: Role, checked: &Configuration) -> Vec<String> {
     let (mut values, own) = (configuration.map(|all| all.values()).unwrap_or_default(), checked.values());
     values.retain(|value| !own.contains(value));
     values
+}
+
+/// Reads the configuration of this process. A request for help becomes the [`clap::Error`] that prints it with its examples.
+fn load(role: Role, arguments: &[String]) -> anyhow::Result<Configuration> {
+    Configuration::load(role, arguments, &process_environment).map_err(|error| {
+        let request = error.downcast_ref::<HelpRequest>();
+        let help =
+            request.and_then(|HelpRequest(argument)| Cli::try_parse_from(["coracle", role.name(), argument]).err());
+        help.map_or(error, anyhow::Error::from)
+    })
 }

@@ -35,6 +35,7 @@ use super::agent_status;
 use super::choice::{Effect, Reach, Request, choose};
 use super::client::{Instance, Output, require_access};
 use super::instance::Lookup;
+use crate::configuration::is_agent;
 
 /// `coracle status`.
 #[derive(Debug, Args)]
@@ -109,10 +110,10 @@ fn run_locally(args: &StatusArgs) -> anyhow::Result<ExitCode> {
     let data_dir = &args.instance.data_dir;
     require_access(data_dir).map_err(|error| anyhow!("{error}, or name a cluster with --kubeconfig"))?;
     if let Some(node) = &args.if_lost {
-        anyhow::ensure!(!agent_status::is_agent(data_dir), "--if-lost: this machine is an agent; run it on a server");
+        anyhow::ensure!(!is_agent(data_dir), "--if-lost: this machine is an agent; run it on a server");
         return outage::run(&args.instance, node, args.output);
     }
-    if agent_status::is_agent(data_dir) {
+    if is_agent(data_dir) {
         return agent_status::run(data_dir, args.output, args.detail());
     }
     server::run(args)

@@ -16,6 +16,7 @@ use anyhow::bail;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::instance::Instance;
 use coracle_kubelet::fence;
+use coracle_node::DATA_DIR;
 use coracle_node::lock::DataDirLock;
 use coracle_runtime::watchdog::Watchdog;
 use coracle_server::recovery::memo::Memo;
@@ -29,10 +30,12 @@ use nix::unistd::Pid;
 use self::data::Data;
 use self::mounts::remove_unmounted;
 use self::target::{Layout, Package, Selection, Target};
-use super::args::{CONFIG, DATA_DIR, KUBECONFIG, UninstallArgs};
+use super::args::UninstallArgs;
 use super::invocation::Invocation;
 use super::terminal;
 use crate::configuration::file::Syntax;
+use crate::configuration::flags::standard_dirs;
+use crate::configuration::{CONFIG, KUBECONFIG};
 
 const UNITS: &str = "/etc/systemd/system";
 const SCRIPTS: &str = "/etc/init.d";
@@ -204,7 +207,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         mounts::unmount_drivers(&data_dir, &mut errors);
         errors.extend(DeletedVolumes::load(&agent_dir).uninstall().iter().map(ToString::to_string));
     }
-    super::standard_dirs::release(&data_dir, whole);
+    standard_dirs::release(&data_dir, whole);
     // On NFS, an open file keeps its directory from being removed.
     drop(lock);
     if let Some(data) = data {

@@ -9,7 +9,7 @@ use coracle_schema::yaml::Slip;
 
 use super::sources::{Environment, find_flag, variable, variable_of};
 use super::value::{Layer, Origin, Value, is_path};
-use crate::cli::args::CONFIG;
+use crate::configuration::CONFIG;
 use crate::configuration::k3s::keys;
 
 const QUOTES: [char; 5] = ['"', '\'', '\u{201c}', '\u{201e}', '\u{2018}'];

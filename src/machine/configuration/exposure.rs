@@ -12,7 +12,7 @@ use super::secrecy::{self, Secrecy};
 use super::sources::{self, MOVED_FLAGS, find_flag};
 use super::value::Origin;
 use super::{Configuration, Role, subcommand};
-use crate::cli::args::Cli;
+use crate::configuration::flags::Start;
 
 /// The permission bits of users who are neither the owner nor in the group.
 const OTHERS: u32 = 0o007;
@@ -30,7 +30,7 @@ fn has_secret(flag: &str, value: &str) -> bool {
 
 /// None if the command line has no secret, or is invalid.
 fn split(role: Role, mut rest: &[String]) -> Option<Hidden> {
-    let cli = Cli::command();
+    let cli = Start::command();
     let command = subcommand(&cli, role).ok()?;
     let given = sources::command_line(command, rest).ok()?;
     let (mut names, mut variables) = (Vec::new(), BTreeMap::new());

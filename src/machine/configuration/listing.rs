@@ -7,7 +7,7 @@ use clap::CommandFactory;
 
 use super::value::{Origin, Value};
 use super::{Class, Configuration};
-use crate::cli::args::Cli;
+use crate::configuration::flags::Start;
 use crate::configuration::secrecy;
 
 /// Variables that are settings without a flag. Those of proxies also count in lower case.
@@ -46,7 +46,7 @@ impl Configuration {
     /// The flags that are set or have a default, without secrets. The values of a list are joined by commas.
     pub fn shown_flags(&self) -> BTreeMap<String, String> {
         let mut shown = BTreeMap::new();
-        let cli = Cli::command();
+        let cli = Start::command();
         for flag in cli.find_subcommand(self.role.name()).into_iter().flat_map(clap::Command::get_arguments) {
             let Some(name) = flag.get_long() else { continue };
             let values: Vec<String> = match self.flags.get(name) {

@@ -1,10 +1,9 @@
 //! What a server or an agent is started with. The command line wins over the environment, that over the drop-ins, and those over the
 //! configuration file; a list is replaced as a whole, except for the flags of components.
 //!
-//! The flags in [`crate::cli::args`] are its schema, so it is part of this crate.
-//!
 //! | file | what it holds |
 //! | --- | --- |
+//! | [`flags`] | the schema of all sources, and the checks that turn flags into settings |
 //! | [`value`] | a value, where it was given, and the forms that flags accept |
 //! | [`sources`] | the command line and the environment |
 //! | [`mod@file`] | the configuration file and its drop-ins |
@@ -20,6 +19,7 @@
 pub mod doubts;
 pub mod exposure;
 pub mod file;
+pub mod flags;
 pub mod k3s;
 mod listing;
 pub mod named_files;
@@ -36,15 +36,22 @@ use anyhow::{anyhow, bail};
 use clap::{CommandFactory, FromArgMatches};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Code, Finding, Findings};
+use coracle_node::DATA_DIR;
 
 use self::file::Syntax;
+use self::flags::node::NodeArgs;
+use self::flags::{Start, agent, node_identity, s3, settings};
 use self::k3s::{Class, keys};
 use self::sources::{Environment, find_flag};
 use self::translate::{Fault, Translation};
 use self::value::{Layer, Origin, Value};
-use crate::cli::args::{CONFIG, Cli, Command, DATA_DIR};
-use crate::cli::node::NodeArgs;
-use crate::cli::{agent, node_identity, s3, settings};
+
+/// Where the configuration file is looked for.
+pub const CONFIG: &str = "/etc/coracle/config.yaml";
+/// Where the administrator's kubeconfig is written.
+pub const KUBECONFIG: &str = "/etc/coracle/coracle.yaml";
+/// The certificate and key of an agent, in its data folder.
+pub(crate) const AGENT_CERTIFICATE: &str = "agent/client.pem";
 
 /// Flags that a machine can do without. A bad value stops a first start; on a member of a cluster it is a finding, so that a
 /// configuration that once started the machine always does.
@@ -118,6 +125,11 @@ pub struct Note {
     pub reason: String,
 }
 
+/// This argument requests the help or the version, which the command line prints.
+#[derive(Debug, thiserror::Error)]
+#[error("{0} is not a setting")]
+pub struct HelpRequest(pub String);
+
 /// The settings to start with.
 pub enum Checked {
     Server(Box<coracle_server::Settings>),
@@ -143,9 +155,9 @@ impl Configuration {
     /// Reads all sources. `arguments` are those behind the name of the command.
     ///
     /// # Errors
-    /// A [`clap::Error`] for `--help` and for an unknown flag; else every bad key and value in one message.
+    /// A [`HelpRequest`], or a [`clap::Error`] for an unknown flag; else every bad key and value in one message.
     pub fn load(role: Role, arguments: &[String], environment: Environment<'_>) -> anyhow::Result<Configuration> {
-        let cli = Cli::command();
+        let cli = Start::command();
         let (command, server) = (subcommand(&cli, role)?, subcommand(&cli, Role::Server)?);
         let mut of_k3s = sources::k3s_environment(command, environment);
         let mut given = if k3s::replaces_k3s() { std::mem::take(&mut of_k3s) } else { Layer::new() };
@@ -220,16 +232,16 @@ impl Configuration {
     }
 
     /// The flags of the command.
-    fn parse(&self) -> anyhow::Result<Command> {
+    fn parse(&self) -> anyhow::Result<Start> {
         let without_variables = |command: clap::Command| command.mut_args(|flag| flag.env(None));
-        let cli = Cli::command().mut_subcommand(self.role.name(), without_variables);
+        let cli = Start::command().mut_subcommand(self.role.name(), without_variables);
         let command = subcommand(&cli, self.role)?;
         let mut arguments = vec!["coracle".to_owned(), self.role.name().to_owned()];
         for (name, values) in &self.flags {
             let Some(flag) = find_flag(command, name) else { continue };
             arguments.extend(values.iter().flat_map(|value| value::arguments(flag, value)));
         }
-        Ok(Cli::from_arg_matches(&cli.try_get_matches_from(arguments)?)?.command)
+        Ok(Start::from_arg_matches(&cli.try_get_matches_from(arguments)?)?)
     }
 
     /// The flags that servers and agents share, not yet checked.
@@ -238,9 +250,8 @@ impl Configuration {
     /// A flag on the command line has a value of the wrong type.
     pub fn node_args(&self) -> anyhow::Result<NodeArgs> {
         match self.parse()? {
-            Command::Server(args) => Ok(args.node),
-            Command::Agent(args) => Ok(*args),
-            _ => bail!("`coracle {}` has no node", self.role.name()),
+            Start::Server(args) => Ok(args.node),
+            Start::Agent(args) => Ok(*args),
         }
     }
 
@@ -251,9 +262,8 @@ impl Configuration {
     pub fn check(&mut self) -> anyhow::Result<Checked> {
         loop {
             let checked = match self.parse()? {
-                Command::Server(args) => settings::check(*args).map(|all| Checked::Server(Box::new(all))),
-                Command::Agent(args) => agent::check(*args).map(|all| Checked::Agent(Box::new(all))),
-                _ => bail!("`coracle {}` has no settings", self.role.name()),
+                Start::Server(args) => settings::check(*args).map(|all| Checked::Server(Box::new(all))),
+                Start::Agent(args) => agent::check(*args).map(|all| Checked::Agent(Box::new(all))),
             };
             match checked {
                 Err(error) if self.is_member && self.drop_dispensable(&explain(error.as_ref())) => {}
@@ -338,7 +348,7 @@ pub fn data_dir(path: &Path, is_named: bool, syntax: Syntax) -> anyhow::Result<O
 
 /// The data folder of a start whose other settings may be invalid.
 pub fn intended_data_dir(role: Role, arguments: &[String]) -> Option<PathBuf> {
-    let cli = Cli::command();
+    let cli = Start::command();
     let command = subcommand(&cli, role).ok()?;
     let mut given = sources::environment(command, &process_environment);
     given.extend(sources::command_line(command, arguments).ok()?);
@@ -353,7 +363,7 @@ pub fn intended_data_dir(role: Role, arguments: &[String]) -> Option<PathBuf> {
 
 /// The value of one flag of a start whose other settings may be invalid.
 pub fn intended_value(role: Role, arguments: &[String], environment: Environment<'_>, name: &str) -> Option<String> {
-    let cli = Cli::command();
+    let cli = Start::command();
     let given = sources::lenient(subcommand(&cli, role).ok()?, arguments, environment);
     let in_file = || {
         let path = last_path(&given, "config").unwrap_or_else(|| CONFIG.into());
@@ -367,7 +377,7 @@ pub fn intended_value(role: Role, arguments: &[String], environment: Environment
 /// # Errors
 /// They cannot be read.
 pub fn read_file(path: &Path, is_named: bool, syntax: Syntax) -> anyhow::Result<file::Files> {
-    let cli = Cli::command();
+    let cli = Start::command();
     file::read(subcommand(&cli, Role::Server)?, path, is_named, syntax)
         .map_err(|error| anyhow!("read configuration {error}"))
 }
@@ -375,7 +385,7 @@ pub fn read_file(path: &Path, is_named: bool, syntax: Syntax) -> anyhow::Result<
 /// Whether an argument is a whole name behind one hyphen, as `-debug` and `-disable=x` are, and no letter with its value.
 pub fn is_long_flag(argument: &str) -> bool {
     let name = argument.trim_start_matches('-').split('=').next().unwrap_or_default();
-    let is_ours = || subcommand(&Cli::command(), Role::Server).is_ok_and(|server| find_flag(server, name).is_some());
+    let is_ours = || subcommand(&Start::command(), Role::Server).is_ok_and(|server| find_flag(server, name).is_some());
     name.len() > 1 && (keys::find(name).is_some() || is_ours())
 }
 
@@ -395,15 +405,28 @@ fn last_path(layer: &Layer, name: &str) -> Option<PathBuf> {
 /// What the parser of the command line has to say about an argument: help, the version, or an error with a suggestion.
 fn usage(role: Role, argument: &str) -> anyhow::Error {
     let name = argument.trim_start_matches('-');
-    match Cli::command().try_get_matches_from(["coracle", role.name(), argument]) {
-        Err(error) if keys::find(name).is_none() || !argument.starts_with('-') => error.into(),
+    match Start::command().try_get_matches_from(["coracle", role.name(), argument]) {
+        Err(error) if keys::find(name).is_none() || !argument.starts_with('-') => {
+            if error.use_stderr() {
+                error.into()
+            } else {
+                HelpRequest(argument.to_owned()).into()
+            }
+        }
         _ => anyhow!("{argument}: expected a flag with its value; see `coracle {} --help`", role.name()),
     }
 }
 
 pub(crate) fn is_member(data_dir: &Path) -> bool {
     let server = [coracle_server::settings::db(data_dir).join("wal"), coracle_auth::pki::record::cache_path(data_dir)];
-    server.iter().any(|path| path.exists()) || data_dir.join(crate::cli::certificate::AGENT_CERTIFICATE).exists()
+    server.iter().any(|path| path.exists()) || data_dir.join(AGENT_CERTIFICATE).exists()
+}
+
+/// Whether the folder is an agent's.
+pub(crate) fn is_agent(data_dir: &Path) -> bool {
+    let is_server = coracle_server::admin_kubeconfig(data_dir).exists()
+        || coracle_server::settings::db(data_dir).join("wal").exists();
+    !is_server && ["agent/servers.json", "agent/client.pem"].iter().any(|name| data_dir.join(name).exists())
 }
 
 #[cfg(test)]

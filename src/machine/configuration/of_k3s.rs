@@ -10,7 +10,7 @@ use clap::CommandFactory;
 use super::file::Syntax;
 use super::translate::Translation;
 use super::value::{Layer, Origin, Value};
-use super::{Class, Cli, Configuration, Role, last_path, read_file, sources, subcommand};
+use super::{Class, Configuration, Role, Start, last_path, read_file, sources, subcommand};
 
 /// The variables that k3s reads, behind `K3S_`. Units define others for their own use.
 const VARIABLES: &str = "AGENT_TOKEN AGENT_TOKEN_FILE APISERVER_PORT DATASTORE_ENDPOINT DATA_DIR DEBUG KUBECONFIG_GROUP \
@@ -40,7 +40,7 @@ impl K3sSettings {
         environment: &BTreeMap<String, String>,
         config: PathBuf,
     ) -> anyhow::Result<Self> {
-        let cli = Cli::command();
+        let cli = Start::command();
         let command = subcommand(&cli, role)?;
         let is_stray = |at: &usize| {
             let before = &arguments[..*at];
@@ -77,7 +77,7 @@ impl K3sSettings {
     /// # Errors
     /// The role has no command.
     pub fn published(role: Role, arguments: &[String]) -> anyhow::Result<Self> {
-        let mut settings = sources::lenient(subcommand(&Cli::command(), role)?, arguments, &|_| None);
+        let mut settings = sources::lenient(subcommand(&Start::command(), role)?, arguments, &|_| None);
         let names_file = |value: &Value| value.text.trim().trim_start_matches('-').starts_with("config");
         settings.entry("kubelet-arg".to_owned()).or_default().retain(|value| !names_file(value));
         Ok(K3sSettings { role, config: PathBuf::new(), settings, faults: Vec::new(), ignored: 0 })
@@ -98,7 +98,7 @@ impl K3sSettings {
     /// # Errors
     /// The role has no command.
     pub fn translate(&self, data_dir: &Path) -> anyhow::Result<Configuration> {
-        let (cli, mut settings) = (Cli::command(), self.settings.clone());
+        let (cli, mut settings) = (Start::command(), self.settings.clone());
         let components = self.disabled().into_iter().filter(|name| COMPONENTS.contains(name));
         let components = components.filter(|_| self.role == Role::Server);
         settings.insert(

@@ -83,7 +83,7 @@ mod tests {
     use clap::{Arg, CommandFactory};
 
     use super::*;
-    use crate::cli::args::Cli;
+    use crate::configuration::flags::Start;
     use crate::configuration::sources::find_flag;
 
     fn needs_classification(flag: &Arg) -> bool {
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn every_flag_that_looks_secret_is_classified() {
-        let cli = Cli::command();
+        let cli = Start::command();
         let server = cli.find_subcommand("server").unwrap();
         let suspects = server.get_arguments().filter(|flag| needs_classification(flag)).filter_map(Arg::get_long);
         let missing: Vec<&str> = suspects.filter(|name| classified(name).is_none()).collect();

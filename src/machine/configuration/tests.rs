@@ -417,7 +417,7 @@ fn a_member_starts_without_bad_fields_of_the_kubelets_configuration() {
 
 #[test]
 fn dispensable_settings_are_flags() {
-    let cli = Cli::command();
+    let cli = Start::command();
     let missing = DISPENSABLE.iter().filter(|name| find_flag(subcommand(&cli, Role::Server).unwrap(), name).is_none());
     assert_eq!(missing.count(), 0);
 }
@@ -658,7 +658,7 @@ fn a_misnamed_configuration_file_is_noticed() {
 
 #[test]
 fn a_misnamed_variable_is_noticed() {
-    let cli = Cli::command();
+    let cli = Start::command();
     let server = subcommand(&cli, Role::Server).unwrap();
     let doubt = |name: &str| doubts::of_variable(server, &format!("CORACLE_{name}")).map(|doubt| doubt.text);
     for (name, meant) in
@@ -689,7 +689,7 @@ fn the_search_for_mistakes_leaves_a_token_in_its_pipe() {
     let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&reader));
     let file = value::Value::new("token-file", path.as_str(), value::Origin::CommandLine);
     let flags = value::Layer::from([("token-file".to_owned(), vec![file])]);
-    let cli = Cli::command();
+    let cli = Start::command();
     doubts::find(subcommand(&cli, Role::Server).unwrap(), &flags, &[], &|_| None);
     assert_eq!(std::io::read_to_string(reader).unwrap(), "secret");
 }

@@ -13,7 +13,7 @@ use super::file::files_in;
 use super::sources::find_flag;
 use super::value::{Layer, Origin, Value, is_list};
 use super::{Note, Role};
-use crate::cli::node::{ABSENT, MACHINE_COMPONENTS, TRAEFIK};
+use crate::configuration::flags::node::{ABSENT, MACHINE_COMPONENTS, TRAEFIK};
 use crate::configuration::k3s::components::{self, Component};
 use crate::configuration::k3s::keys::{self, Key, SERVERS_ONLY};
 use crate::configuration::k3s::kubelet_config::Merged;
@@ -102,7 +102,7 @@ impl<'a> Translation<'a> {
             let name = value.text.as_str();
             let named = Value { key: format!("disable {name}"), ..value.clone() };
             let is_meant = components.iter().any(|known| name.split(' ').any(|word| resembles(word, known)))
-                || crate::cli::node::is_manifest(data_dir, name);
+                || crate::configuration::flags::node::is_manifest(data_dir, name);
             if ABSENT.contains(&name) {
                 if name != "metrics-server" {
                     self.note(&named, Class::Moot, "Coracle runs no pods for this component");

@@ -7,7 +7,8 @@ use clap::{Arg, Command, CommandFactory};
 
 use super::pages::{self, Page};
 use super::{assert_none, shell};
-use crate::cli::args::{CONFIG, Cli};
+use crate::cli::args::Cli;
+use crate::configuration::CONFIG;
 use crate::configuration::k3s::keys;
 use crate::configuration::sources::{find_flag, variable, variable_of};
 

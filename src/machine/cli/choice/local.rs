@@ -7,17 +7,18 @@ use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use coracle_http::kubeconfig_file::{Context, first_entries};
+use coracle_node::DATA_DIR;
 use coracle_node::lock::pid_file;
 use coracle_server::admin_kubeconfig;
 
 use super::Reach;
 use super::identity::Identity;
-use crate::cli::agent_status::is_agent;
-use crate::cli::args::{DATA_DIR, KUBECONFIG};
 use crate::cli::client::require_access;
 use crate::cli::instance::Lookup;
 use crate::cli::terminal::shell_word;
 use crate::cli::uninstall::installed_data_dir;
+use crate::configuration::KUBECONFIG;
+use crate::configuration::is_agent;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Presence {

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail, ensure};
 use coracle_dev::folder::UserFile;
 use coracle_dev::lifecycle::Locked;
+use coracle_node::DATA_DIR;
 use coracle_schema::text;
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +19,6 @@ use super::comments;
 use super::document::{Document, Marked};
 use super::file::{FileError, LockedFile};
 use super::merge::Destination;
-use crate::cli::args::DATA_DIR;
 use crate::cli::choice;
 
 /// The hidden first argument of the child process.

@@ -9,10 +9,10 @@ use coracle_server::kubeconfigs::{Credential, Issued};
 use super::account::Account;
 use super::document::{Addition, Document};
 use super::file::{self, LockedFile};
-use crate::cli::args::KUBECONFIG;
 use crate::cli::choice;
 use crate::cli::invocation::Invocation;
 use crate::cli::terminal::shell_word;
+use crate::configuration::KUBECONFIG;
 
 /// Which kubeconfig the user means.
 pub struct Destination {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 use crate::cli::client::{Instance, Output};
-use crate::cli::node_images::RegistryArgs;
+use crate::configuration::flags::node_images::RegistryArgs;
 
 /// `coracle images`.
 #[derive(Debug, Args)]

@@ -18,11 +18,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
+use coracle_node::DATA_DIR;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 
 use self::arguments::Arguments;
 pub use self::verbs::misdirected;
-use super::args::{DATA_DIR, KubectlArgs};
+use super::args::KubectlArgs;
 use super::choice;
 use super::instance::Lookup;
 

@@ -39,6 +39,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::client::Instance;
+use crate::configuration::flags::node;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -84,7 +85,7 @@ pub struct AddArgs {
     #[arg(long, conflicts_with = "server")]
     witness: bool,
     /// URL at which the machines reach a server (default: the first address that they reach)
-    #[arg(long, value_name = "URL", value_parser = super::node::server_address)]
+    #[arg(long, value_name = "URL", value_parser = node::server_address)]
     url: Option<String>,
     /// Time that each machine has to become Ready
     #[arg(long, default_value = "5m", value_name = "TIME", value_parser = super::duration::parse)]

@@ -7,10 +7,10 @@ use anyhow::{Context, ensure};
 use clap::{ArgAction, Args};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::args::ServerArgs;
-use crate::cli::cluster::ClusterArgs;
-use crate::cli::node::NodeArgs;
 use crate::configuration::Configuration;
+use crate::configuration::flags::cluster::ClusterArgs;
+use crate::configuration::flags::node::NodeArgs;
+use crate::configuration::flags::server::ServerArgs;
 use crate::configuration::sources::find_flag;
 
 /// Prefixes of the server flags that describe one machine, act only once, or are translated into other flags.

@@ -24,11 +24,12 @@ use serde_json::{Value, to_value};
 use super::cluster;
 use super::lock::WorkerLock;
 use super::protocol::{Identity, MARKER, Machine, Preflight, Request, Setup};
-use crate::cli::args::CONFIG;
 use crate::cli::client::print_line;
 use crate::cli::instance::Lookup;
-use crate::cli::{agent_status, check_config, node, registered_name, uninstall};
-use crate::configuration::{Checked, Configuration, is_member, process_environment};
+use crate::cli::{check_config, uninstall};
+use crate::configuration::CONFIG;
+use crate::configuration::flags::{node, registered_name};
+use crate::configuration::{Checked, Configuration, is_agent, is_member, process_environment};
 
 /// The argument that starts the worker. Its number is the version of the protocol.
 pub const COMMAND: &str = "node-worker-1";
@@ -114,7 +115,7 @@ fn identity(data_dir: &Path) -> anyhow::Result<Option<Identity>> {
         return Ok(None);
     }
     let mut member_id = None;
-    let authorities = if agent_status::is_agent(data_dir) {
+    let authorities = if is_agent(data_dir) {
         Credentials::new(data_dir.join("agent")).roots()?.iter().map(CaHash::of).collect()
     } else if data_dir.join(cluster::SERVER_CA).exists() {
         member_id = cluster::member_id(data_dir);

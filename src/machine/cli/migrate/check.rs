@@ -10,10 +10,10 @@ use coracle_migrate::network::Ingress;
 use coracle_migrate::report::Report;
 use coracle_migrate::source::Source;
 use coracle_migrate::{check, containers, datastore, images, keys};
+use coracle_node::DATA_DIR;
 use serde_json::Value;
 
 use super::settings;
-use crate::cli::args::DATA_DIR;
 use crate::cli::choice::{Effect, Request, choose};
 use crate::cli::client::print_line;
 use crate::cli::instance::Lookup;

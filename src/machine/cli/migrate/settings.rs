@@ -14,14 +14,16 @@ use coracle_migrate::installation::{self, Installation, Launch};
 use coracle_migrate::network::K3sNetwork;
 use coracle_migrate::report::Report;
 use coracle_migrate::switch::files::share_disk;
+use coracle_node::DATA_DIR;
 use coracle_schema::text;
 use coracle_server::join::agreement::CLUSTER_COMPONENTS;
 use coracle_volumes::k3s_paths;
 
 use self::files::Files;
-use crate::cli::args::{CONFIG, DATA_DIR};
-use crate::cli::node::TRAEFIK;
-use crate::cli::settings::is_tls_san;
+use crate::configuration::CONFIG;
+use crate::configuration::flags::node;
+use crate::configuration::flags::node::TRAEFIK;
+use crate::configuration::flags::settings::is_tls_san;
 use crate::configuration::k3s::Class;
 use crate::configuration::of_k3s::K3sSettings;
 use crate::configuration::value::{Layer, Origin, Value};
@@ -55,7 +57,7 @@ pub struct Plan {
 /// # Errors
 /// Several services run it, or its files cannot be read.
 pub fn find() -> anyhow::Result<Option<Installation>> {
-    find_below(Path::new("/"), &crate::cli::node::host_name()?)
+    find_below(Path::new("/"), &node::host_name()?)
 }
 
 fn find_below(root: &Path, host_name: &str) -> anyhow::Result<Option<Installation>> {

@@ -37,7 +37,8 @@ use self::part::{Collected, Part};
 use self::scrubber::Scrubber;
 use super::client::{Instance, print_line, require_access};
 use super::invocation::Invocation;
-use super::{agent_status, terminal};
+use super::terminal;
+use crate::configuration::is_agent;
 
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The directory in the archive.
@@ -144,7 +145,7 @@ fn plan(instance: &Instance, log_file: Option<&Path>) -> anyhow::Result<Plan> {
     let logs = machine::logs(data_dir, &invocation, log_file);
     let mut parts = machine::parts(instance, invocation);
     parts.extend(logs);
-    if agent_status::is_agent(data_dir) {
+    if is_agent(data_dir) {
         notes.push("A report from a server also has the metrics of this node and a summary of the cluster.".to_owned());
     } else {
         parts.extend(cluster::parts(instance));

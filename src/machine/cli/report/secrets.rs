@@ -6,8 +6,9 @@ use clap::{Arg, CommandFactory};
 use coracle_schema::yaml::{self, Content, Node};
 
 use super::scrubber::Scrubber;
-use crate::cli::args::{CONFIG, Cli};
+use crate::cli::args::Cli;
 use crate::cli::invocation::Invocation;
+use crate::configuration::CONFIG;
 use crate::configuration::file::files_in;
 use crate::configuration::secrecy::{self, Secrecy};
 use crate::configuration::sources::{self, find_flag};

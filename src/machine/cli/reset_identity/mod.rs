@@ -16,7 +16,8 @@ use coracle_common::join::holder::Provenance;
 use coracle_node::lock::{DataDirLock, pid_file};
 
 use super::client::{Instance, print_line};
-use super::{node_identity, uninstall};
+use super::uninstall;
+use crate::configuration::flags::node_identity;
 
 const UNFINISHED: &str = "server/reset-identity.unfinished";
 

@@ -8,6 +8,7 @@ use coracle_server::recovery::memo::{Memo, SnapshotSettings};
 
 use super::Invocation;
 use crate::cli::instance::Lookup;
+use crate::configuration::is_agent;
 
 impl Invocation {
     pub(super) fn db(&self) -> PathBuf {
@@ -17,7 +18,7 @@ impl Invocation {
     /// The settings that the server last ran with, else those of the configuration.
     pub(super) fn settings(&self) -> anyhow::Result<SnapshotSettings> {
         let data_dir = &self.instance.data_dir;
-        if crate::cli::agent_status::is_agent(data_dir) {
+        if is_agent(data_dir) {
             bail!("{} is the data directory of an agent: run this command on a server", data_dir.display());
         }
         if let Some(settings) = Memo::read(data_dir).snapshots {

@@ -15,6 +15,7 @@ use coracle_server::reset::{self, RestoreOptions};
 use super::{Invocation, runtime};
 use crate::cli::client::{Client, print_line};
 use crate::cli::{s3, terminal};
+use crate::configuration::is_agent;
 
 /// How long a server may take to open its port: before the restore, and with it.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -56,7 +57,7 @@ impl Invocation {
         let is_sealed = local.as_deref().map(source::is_sealed).transpose();
         let is_plain = is_sealed.with_context(|| format!("restore {source}"))? == Some(false);
         let has_cluster = self.db().join("wal").exists();
-        if args.drill && (has_cluster || self.is_running() || crate::cli::agent_status::is_agent(data_dir)) {
+        if args.drill && (has_cluster || self.is_running() || is_agent(data_dir)) {
             bail!("--drill: {} belongs to a cluster; use a spare machine without an installation", data_dir.display());
         }
         if self.is_running() && (args.no_volumes || args.volume_wait.is_some()) {

@@ -1,7 +1,6 @@
 //! `coracle volume`. A command records an operation, which the leader performs, and shows its progress.
 
 mod deleted;
-pub mod flags;
 mod follow;
 mod list;
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use coracle_node::DATA_DIR;
 use coracle_runtime::oci::Handlers;
 use coracle_schema::text::{self, Error};
 
 use super::{Class, Meaning, NO_EQUIVALENT, Row, TUNING, flag, moot, template, unsupported};
-use crate::cli::args::DATA_DIR;
 use crate::configuration::file::files_in;
 use crate::configuration::value::{Origin, Value};
 

@@ -110,7 +110,7 @@ const fn misleading(names: &'static str, reason: &'static str) -> Row {
 /// Whether the installer has linked Coracle's directories to those of k3s.
 pub fn replaces_k3s() -> bool {
     let is_linked = |link: &str| std::fs::read_link(link).is_ok_and(|target| target.as_os_str() == "rancher/k3s");
-    is_linked("/etc/coracle") && is_linked(crate::cli::args::DATA_DIR)
+    is_linked("/etc/coracle") && is_linked(coracle_node::DATA_DIR)
 }
 
 #[cfg(test)]

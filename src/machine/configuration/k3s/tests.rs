@@ -1,7 +1,7 @@
 use clap::CommandFactory;
 
 use super::{Class, Meaning, components, keys};
-use crate::cli::args::Cli;
+use crate::configuration::flags::Start;
 
 /// The flags of `k3s server` and `k3s agent`, with hidden and removed ones.
 const K3S: &str = "advertise-address advertise-port agent-token agent-token-file airgap-extra-registry alsologtostderr \
@@ -27,7 +27,7 @@ const K3S: &str = "advertise-address advertise-port agent-token agent-token-file
     vpn-auth-file with-node-id write-kubeconfig write-kubeconfig-group write-kubeconfig-mode write-kubeconfig-name";
 
 fn is_flag(name: &str) -> bool {
-    static COMMAND: std::sync::LazyLock<clap::Command> = std::sync::LazyLock::new(Cli::command);
+    static COMMAND: std::sync::LazyLock<clap::Command> = std::sync::LazyLock::new(Start::command);
     let mut flags = COMMAND.find_subcommand("server").unwrap().get_arguments();
     flags.any(|flag| flag.get_long() == Some(name) || flag.get_all_aliases().unwrap_or_default().contains(&name))
 }
@@ -68,7 +68,7 @@ fn the_manual_names_every_unsupported_key() {
 
 #[test]
 fn flags_of_components_are_classed_by_name_and_value() {
-    let command = Cli::command();
+    let command = Start::command();
     let server = command.find_subcommand("server").unwrap();
     for (key, name, value, expected) in [
         ("kubelet-arg", "max-pods", "1", "max-pods"),

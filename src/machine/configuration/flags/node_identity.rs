@@ -10,7 +10,7 @@ use coracle_node::lock::DataDirLock;
 use super::settings::{Faults, domain_name};
 
 /// Names that all copies of a disk image would share, one on each line. They get an ID as with `--with-node-id`.
-pub(super) const SHARED_NAMES: &str = "server/shared-names";
+pub(crate) const SHARED_NAMES: &str = "server/shared-names";
 
 /// How a node is known beside its name and addresses.
 #[derive(Debug, Args)]
@@ -34,7 +34,7 @@ pub struct NodeIdentityArgs {
 
 impl NodeIdentityArgs {
     /// Whether a node that joins under `name` appends an id to it.
-    pub(super) fn wants_id(&self, name: &str, data_dir: &Path) -> bool {
+    pub(crate) fn wants_id(&self, name: &str, data_dir: &Path) -> bool {
         self.with_node_id || shared_names(data_dir).iter().any(|shared| shared.eq_ignore_ascii_case(name))
     }
 
@@ -77,7 +77,7 @@ fn shared_names(data_dir: &Path) -> Vec<String> {
 }
 
 /// Adds the name of this folder's node to [`SHARED_NAMES`]; without a node, the names that its server may have.
-pub(super) fn mark_shared(data_dir: &Path, node: Option<&str>) -> anyhow::Result<()> {
+pub(crate) fn mark_shared(data_dir: &Path, node: Option<&str>) -> anyhow::Result<()> {
     let mut own: Vec<String> = node.map(str::to_owned).into_iter().collect();
     if own.is_empty() {
         own.extend(coracle_server::cluster::remembered::read(data_dir).into_iter().map(|member| member.name));
@@ -101,7 +101,7 @@ pub(crate) fn read_id(data_dir: &Path) -> Option<String> {
 }
 
 /// Gives the node of this folder an id, unless it has one.
-pub(super) fn create_id(data_dir: &Path) -> anyhow::Result<()> {
+pub(crate) fn create_id(data_dir: &Path) -> anyhow::Result<()> {
     let _lock = DataDirLock::take(data_dir)?;
     if read_id(data_dir).is_none() {
         let id = format!("{:08x}\n", rand::random::<u32>());

@@ -6,7 +6,7 @@ use coracle_apimachinery::schedule::Schedule;
 use coracle_schema::text::parse_bool;
 use coracle_volume_operations::settings::{Destination, Retention, Settings};
 
-use crate::cli::settings::Faults;
+use crate::configuration::flags::settings::Faults;
 
 /// restic needs this much to derive its key.
 const MEMORY_MIN: u64 = 128 << 20;
@@ -42,7 +42,7 @@ pub struct BackupArgs {
 }
 
 impl BackupArgs {
-    pub(in crate::cli) fn check(&self, faults: &mut Faults) -> Settings {
+    pub(super) fn check(&self, faults: &mut Faults) -> Settings {
         let text = self.volume_backup.as_deref().unwrap_or_default().trim();
         let destination = faults.check("volume-backup", text, destination(text)).unwrap_or_default();
         let cron = self.volume_backup_schedule_cron.trim();

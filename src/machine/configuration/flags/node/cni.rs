@@ -6,7 +6,7 @@ use clap::Args;
 use coracle_auth::component_config::duration;
 use coracle_network::cni::Options;
 
-use crate::cli::settings::Faults;
+use crate::configuration::flags::settings::Faults;
 
 /// Where CNI plug-ins are found, and how long they may take.
 #[derive(Debug, Clone, Default, Args)]

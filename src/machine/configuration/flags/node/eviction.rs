@@ -4,7 +4,7 @@ use clap::Args;
 use coracle_kubelet::eviction::policy::Policy;
 use coracle_kubelet::eviction::signals::{parse_amounts, parse_list};
 
-use crate::cli::settings::Faults;
+use crate::configuration::flags::settings::Faults;
 
 #[derive(Debug, Clone, Args)]
 pub struct EvictionArgs {

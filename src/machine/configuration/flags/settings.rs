@@ -10,9 +10,9 @@ use coracle_server::cluster_settings::{self, values};
 use coracle_server::settings::Settings;
 use nix::sys::socket::{getsockopt, sockopt};
 
-use super::args::ServerArgs;
 use super::kubeconfig;
 use super::node::secret;
+use super::server::ServerArgs;
 
 /// What is wrong with the flags, one line each.
 #[derive(Default)]
@@ -30,7 +30,7 @@ impl Faults {
     }
 
     /// The folder that a flag names by an absolute path; a failure is noted.
-    pub(super) fn folder(&mut self, flag: &str, given: Option<&Path>) -> Option<PathBuf> {
+    pub(crate) fn folder(&mut self, flag: &str, given: Option<&Path>) -> Option<PathBuf> {
         let given = given?;
         let text = given.to_string_lossy();
         if !given.is_absolute() {
@@ -195,7 +195,7 @@ pub(super) fn domain_name(name: &str) -> Result<(), String> {
     Err("expected lower case letters, digits, '-' and '.', such as \"node-1\" or \"node-1.example.com\"".to_owned())
 }
 
-pub(super) fn is_tls_san(san: &str) -> bool {
+pub(crate) fn is_tls_san(san: &str) -> bool {
     // Docker Compose names hosts with underscores, and clients accept them.
     let name = san.strip_prefix("*.").unwrap_or(san).replace('_', "a");
     san.parse::<IpAddr>().is_ok() || domain_name(&name).is_ok()
@@ -204,16 +204,16 @@ pub(super) fn is_tls_san(san: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::args::{Cli, Command};
+    use crate::configuration::flags::Start;
     use clap::Parser;
     use coracle_common::overlay::OverlayBackend;
     use coracle_server::join::agreement::Agreement;
 
     fn parse(flags: &[&str]) -> anyhow::Result<Settings> {
         let argv = ["coracle", "server", "--node-name=n1", "--data-dir=/nonexistent"].iter().chain(flags);
-        match Cli::try_parse_from(argv)?.command {
-            Command::Server(args) => check(*args),
-            other => bail!("{other:?}"),
+        match Start::try_parse_from(argv)? {
+            Start::Server(args) => check(*args),
+            other @ Start::Agent(_) => bail!("{other:?}"),
         }
     }
 

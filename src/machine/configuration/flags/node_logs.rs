@@ -93,7 +93,7 @@ fn parse(text: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::args::DATA_DIR;
+    use coracle_node::DATA_DIR;
 
     #[test]
     fn only_the_instance_of_the_default_folder_logs_where_collectors_look() {

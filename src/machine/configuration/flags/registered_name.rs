@@ -8,7 +8,8 @@ use coracle_common::join::holder::Provenance;
 use coracle_raft::id_text::from_text;
 use coracle_server::cluster::remembered;
 
-use super::certificate::AGENT_CERTIFICATE;
+use crate::configuration::AGENT_CERTIFICATE;
+use crate::configuration::is_agent;
 
 /// The name to use in place of `host_name`, including its ID. `None` for a possible copy, whose new host name is what keeps it from
 /// replacing a stopped original.
@@ -17,7 +18,7 @@ pub(super) fn read(data_dir: &Path, host_name: &str) -> Option<String> {
         return None;
     }
     let (holder, members) = (Holder::open(data_dir), remembered::read(data_dir));
-    let may_be_copy = if super::agent_status::is_agent(data_dir) {
+    let may_be_copy = if is_agent(data_dir) {
         holder.name(host_name) != host_name && holder.provenance() != Provenance::Displaced
     } else {
         // Without a node there is no record of the hardware, and nothing is bound to the name.

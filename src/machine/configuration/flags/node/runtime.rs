@@ -7,7 +7,7 @@ use coracle_apimachinery::names;
 use coracle_kubelet::config::RuntimeChoice;
 use coracle_runtime::oci::Handlers;
 
-use crate::cli::settings::Faults;
+use crate::configuration::flags::settings::Faults;
 
 /// What runs the node's containers.
 #[derive(Debug, Clone, Args)]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use coracle_kubelet::devices::DeviceOptions;
 
-use crate::cli::settings::Faults;
+use crate::configuration::flags::settings::Faults;
 
 /// Which devices pods may have.
 #[derive(Debug, Args)]

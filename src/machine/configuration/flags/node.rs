@@ -17,14 +17,14 @@ use coracle_common::files;
 use coracle_host::addresses;
 use coracle_kubelet::eviction::signals::{TRANSITION_PERIOD, Thresholds};
 use coracle_kubelet::lifecycle::backoff::MAX_RESTART_DELAY;
-use coracle_node::NodeSettings;
+use coracle_node::{DATA_DIR, NodeSettings};
 use coracle_server::cluster_settings::named::NONE;
 use coracle_server::join::agreement::CLUSTER_COMPONENTS;
 use coracle_volumes::csi;
 use k8s_openapi::api::core::v1::Taint;
 
-use super::args::{CONFIG, DATA_DIR};
 use super::settings::{Faults, node_name};
+use crate::configuration::CONFIG;
 
 /// Port of a server whose URL names none.
 const PORT: u16 = 6443;
@@ -199,7 +199,7 @@ pub struct NodeArgs {
     pub verbose: u8,
     /// Where the log goes.
     #[command(flatten)]
-    pub logging: super::logging::LoggingArgs,
+    pub logging: super::log::LoggingArgs,
 }
 
 impl NodeArgs {
@@ -336,7 +336,7 @@ pub(crate) fn is_manifest(data_dir: &std::path::Path, name: &str) -> bool {
 }
 
 /// The value of `--<flag>`, or what the file of `--<flag>-file` holds.
-pub(super) fn secret(
+pub(crate) fn secret(
     flag: &str,
     given: Option<&str>,
     file: Option<&std::path::Path>,
@@ -351,7 +351,7 @@ pub(super) fn secret(
 }
 
 /// `https://host[:port]` as `host:port`.
-pub(super) fn server_address(url: &str) -> Result<String, String> {
+pub(crate) fn server_address(url: &str) -> Result<String, String> {
     let form = || "expected https://ADDRESS:PORT, such as \"https://192.0.2.1:6443\"".to_owned();
     let rest = url.strip_prefix("https://").ok_or_else(form)?.trim_end_matches('/');
     let has_port = rest.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok()) && !rest.ends_with(']');
@@ -363,7 +363,7 @@ pub(super) fn server_address(url: &str) -> Result<String, String> {
 }
 
 /// The host's name, in the form a Node may have.
-pub(super) fn host_name() -> anyhow::Result<String> {
+pub(crate) fn host_name() -> anyhow::Result<String> {
     let name = nix::unistd::gethostname()?;
     Ok(name.to_string_lossy().to_lowercase())
 }

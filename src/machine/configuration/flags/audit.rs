@@ -174,14 +174,14 @@ fn positive(flag: &str, value: usize, faults: &mut Faults) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::args::{Cli, Command};
+    use crate::configuration::flags::Start;
     use clap::Parser;
 
     fn parse(flags: &[&str]) -> anyhow::Result<Option<Settings>> {
         let argv = ["coracle", "server", "--node-name=n1", "--data-dir=/d"].iter().chain(flags);
-        match Cli::try_parse_from(argv)?.command {
-            Command::Server(args) => Ok(crate::cli::settings::check(*args)?.audit),
-            other => anyhow::bail!("{other:?}"),
+        match Start::try_parse_from(argv)? {
+            Start::Server(args) => Ok(crate::configuration::flags::settings::check(*args)?.audit),
+            other @ Start::Agent(_) => anyhow::bail!("{other:?}"),
         }
     }
 
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn the_help_lists_them_and_no_others_under_their_heading() {
-        let command = <Cli as clap::CommandFactory>::command();
+        let command = <Start as clap::CommandFactory>::command();
         let server = command.find_subcommand("server").unwrap();
         for flag in server.get_arguments().filter(|flag| !flag.is_hide_set()) {
             let name = flag.get_long().unwrap();

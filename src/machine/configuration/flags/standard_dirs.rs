@@ -7,10 +7,9 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::{fs, io};
 
-use coracle_node::NodeSettings;
+use coracle_node::{DATA_DIR, NodeSettings};
 use coracle_volumes::csi::root::{self, WELL_KNOWN};
 
-use super::args::DATA_DIR;
 use super::node_logs::POD_LOGS;
 use crate::configuration::is_member;
 
@@ -28,7 +27,7 @@ pub(super) fn belong_to(data_dir: &Path) -> bool {
 }
 
 /// Gives them to a new node with a custom data directory, if they are free.
-pub(super) fn claim(data_dir: &Path, node: &mut NodeSettings) {
+pub(crate) fn claim(data_dir: &Path, node: &mut NodeSettings) {
     let is_settled = node.kubelet_root.is_some() && node.logs.dir.is_some();
     if is_settled || Path::new(OWNER).exists() || is_member(Path::new(DATA_DIR)) || !has_own_var() {
         return;
@@ -58,7 +57,7 @@ fn write_claim(data_dir: &Path) -> io::Result<()> {
 }
 
 /// For `coracle uninstall`: removes them as far as they are empty, unless they are another instance's.
-pub(super) fn release(data_dir: &Path, is_installed: bool) {
+pub(crate) fn release(data_dir: &Path, is_installed: bool) {
     let is_own = if Path::new(OWNER).exists() { belong_to(data_dir) } else { is_installed };
     if is_own {
         let _ = fs::remove_file(OWNER);
