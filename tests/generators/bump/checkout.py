@@ -14,7 +14,7 @@ RECORDINGS = (
     "tests/controller-runtime/known-failures.txt: `tests/run controller-runtime`",
     "tests/support/parts/slow.sh: the versions of the Python and JavaScript clients",
     "src/api/apiserver/upstream/*.txt: record them again, as tests/differential/README.md describes",
-    "src/base/schema/yaml/upstream.txt and the hashes in the tests of src/control/controllers/workload/hash.rs: compare with the new version",
+    "src/base/schema/yaml/upstream.txt and the hashes in src/control/controllers/workload/hash.rs: compare with the new version",
     "tests/differential/known.yaml: `tests/run differential`",
     "golden files: `CORACLE_GOLDEN=write cargo test --workspace --lib`",
     "docs/test-results.md and docs/compatibility.md: `tests/run conformance-ha differential reference-node`",

@@ -87,7 +87,8 @@ def folder_of(package, version):
         return "apimachinery/" + package[len("io.k8s.apimachinery."):].replace(".", "/"), "*.go"
     if package.startswith("io.k8s.apiextensions-apiserver."):
         # From 1.38 on, the types are in a module of their own, under their old OpenAPI names.
-        module = "apiextensions-api" if "k8s.io/apiextensions-api " in locate("kubernetes/go.mod", version).read_text() else "apiextensions-apiserver"
+        is_apart = "k8s.io/apiextensions-api " in locate("kubernetes/go.mod", version).read_text()
+        module = "apiextensions-api" if is_apart else "apiextensions-apiserver"
         return module + "/pkg/apis/apiextensions/v1", "*.go"
     return "kube-aggregator/pkg/apis/apiregistration/v1", "*.go"
 
@@ -328,7 +329,7 @@ class Writer:
 def static_defaults():
     """defaults.txt: `ALIAS.Type` lines followed by ` field JSON` lines."""
     result, current = {}, None
-    for line in open(os.path.join(SRC, "schema/defaults.txt")):
+    for line in open(os.path.join(SRC, "base/schema/defaults.txt")):
         line = line.rstrip("\n")
         if not line.strip() or line.startswith("#"):
             continue
@@ -347,7 +348,8 @@ def main():
     if static:
         fail(f"defaults.txt names unknown fields: {sorted(static)}")
     with open(os.path.join(SRC, "base/schema/table.txt"), "w") as f:
-        f.write(f"# Written by tests/generators/schema/generate.py from Kubernetes {current_version()[1:]}; the format is described there. Do not edit.\n")
+        f.write(f"# Written by tests/generators/schema/generate.py from Kubernetes {current_version()[1:]}; "
+                "the format is described there. Do not edit.\n")
         f.write("\n".join(lines) + "\n")
 
 

@@ -13,7 +13,6 @@ use coracle_schema::structural;
 use coracle_storage::object::{finalizers, metadata_mut};
 use coracle_strategy::Strategy;
 use coracle_strategy::field::Field;
-use coracle_strategy::gated::Gated;
 use coracle_strategy::selector::labels;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -23,7 +22,6 @@ const WARNED_MAX: usize = 100;
 
 /// CustomResourceDefinitions.
 pub static DEFINITION: Strategy = Strategy {
-    gated: &[Gated::new("status", &["observedGeneration", "conditions[].observedGeneration"]).until(36)],
     prepare_create: |_, new| {
         let stored = storage_version(new).map(|version| [version]);
         // With null, as upstream has it, `kubectl wait` fails if it comes before the first condition.

@@ -69,7 +69,7 @@ fn unify_struct(schema: &Schema, id: TypeId, value: &mut Value, old: &Value) {
 #[cfg(test)]
 mod tests {
     use crate::testing::Harness;
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     #[tokio::test]
     async fn an_error_shows_an_empty_value_as_it_was_sent() {

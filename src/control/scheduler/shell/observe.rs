@@ -78,8 +78,7 @@ pub(super) fn subscribe(informer: &Arc<Informer>, source: Source, changes: &Chan
 }
 
 fn report_undecodable(source: Source, object: &Object, error: &serde_json::Error) {
-    let devices = DEVICE_SOURCES.map(|(resource, source, _)| (resource, source));
-    if let Some((resource, _)) = SOURCES.into_iter().chain(devices).find(|(_, known)| *known == source) {
+    if let Some((resource, _)) = SOURCES.into_iter().chain(DEVICE_SOURCES).find(|(_, known)| *known == source) {
         Unreadable::new(resource, object.key.namespace(), object.key.name(), object.resource_version, error).report();
     }
 }
