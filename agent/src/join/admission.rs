@@ -3,9 +3,10 @@
 use coracle_apimachinery::client::{ApiResult, Client};
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::join::pinned::ConnectError;
-use coracle_common::join::protocol::{AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings, ServerAliases};
+use coracle_common::join::protocol::{AgentRequest, AgentResponse, ClusterSettings, ServerAliases};
 use coracle_common::join::request::{RequestError, post};
 use coracle_common::join::token::JoinToken;
+use coracle_common::routes;
 use http::StatusCode;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -86,7 +87,7 @@ pub async fn request(
     request: &AgentRequest,
 ) -> Result<Admitted, AdmissionError> {
     let (connection, login) = token.connect(resolver, server).await?;
-    let response = post::<AgentResponse>(connection, AGENT_PATH, &login, request).await;
+    let response = post::<AgentResponse>(connection, routes::JOIN_AGENT.path, &login, request).await;
     let response = response.map_err(|error| meaning(server, error))?;
     Admitted::read(response).ok_or_else(|| AdmissionError::Answer(server.to_owned()))
 }
@@ -96,7 +97,7 @@ pub async fn request(
 /// # Errors
 /// No server answers, or it refuses. `None`: the answer is not understood.
 pub async fn request_again(api: &Client, request: &AgentRequest) -> ApiResult<Option<Admitted>> {
-    api.create::<_, AgentResponse>(AGENT_PATH, request).await.map(Admitted::read)
+    api.create::<_, AgentResponse>(routes::JOIN_AGENT.path, request).await.map(Admitted::read)
 }
 
 impl Admitted {

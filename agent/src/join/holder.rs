@@ -17,7 +17,8 @@ use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::hardware::{Fingerprint, Match};
 use coracle_common::instance::Instance;
 use coracle_common::join::credentials::Credentials;
-use coracle_common::join::holder::{Boot, HOLDER_PATH, HolderRequest, HolderResponse, Provenance};
+use coracle_common::join::holder::{Boot, HolderRequest, HolderResponse, Provenance};
+use coracle_common::routes;
 use coracle_kubelet::node::metering::Metering;
 use serde::{Deserialize, Serialize};
 
@@ -205,13 +206,14 @@ impl Holder {
         let node_secret = Credentials::new(self.data_dir.join("agent")).node_secret().ok()?;
         let (boot, provenance, epoch) = (self.boot.clone(), self.provenance(), self.epoch());
         let request = HolderRequest { node_secret, boot, provenance, epoch, expired_lease };
-        let response = match tokio::time::timeout(REQUEST_TIMEOUT, api.create(HOLDER_PATH, &request)).await.ok()? {
-            Ok(response) => response,
-            Err(error) => {
-                tracing::debug!(error = explain(&error), "failed to confirm the holder of the node");
-                return None;
-            }
-        };
+        let response =
+            match tokio::time::timeout(REQUEST_TIMEOUT, api.create(routes::JOIN_HOLDER.path, &request)).await.ok()? {
+                Ok(response) => response,
+                Err(error) => {
+                    tracing::debug!(error = explain(&error), "failed to confirm the holder of the node");
+                    return None;
+                }
+            };
         match response {
             HolderResponse::Confirmed { epoch } => self.save(name, epoch, false),
             HolderResponse::Held { .. } => self.displace(name),

@@ -3,7 +3,8 @@
 use coracle_apimachinery::client::Client;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::join::protocol::AgentRequest;
-use coracle_common::join::rejoin::{AGENT_PATH, RejoinError, post};
+use coracle_common::join::rejoin::{RejoinError, post};
+use coracle_common::routes;
 use rustls::pki_types::CertificateDer;
 
 use super::admission::Admitted;
@@ -43,7 +44,7 @@ pub(super) async fn request(
 ) -> Result<Admitted, MembershipError> {
     let (body, mut failure) = (serde_json::json!(request), None);
     for server in list.all() {
-        let attempt = Box::pin(post(resolver, &server, root, AGENT_PATH, &body));
+        let attempt = Box::pin(post(resolver, &server, root, routes::JOIN_REJOIN_AGENT.path, &body));
         let result = stall::warn_during(resolver, &server, attempt).await;
         match result {
             Ok(response) => {

@@ -6,7 +6,8 @@ use std::time::Duration;
 use coracle_apimachinery::client::{Backoff, Client};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::join::credentials::{Credentials, CredentialsError};
-use coracle_common::join::protocol::{ClusterSettings, SETTINGS_PATH};
+use coracle_common::join::protocol::ClusterSettings;
+use coracle_common::routes;
 use tokio::sync::Notify;
 
 /// Delays between attempts.
@@ -18,7 +19,7 @@ pub(super) async fn changed(running: &ClusterSettings, credentials: &Credentials
         connected.notified().await;
         let mut retry = Backoff::new(RETRY.0, RETRY.1);
         loop {
-            match api.get::<ClusterSettings>(SETTINGS_PATH).await {
+            match api.get::<ClusterSettings>(routes::JOIN_SETTINGS.path).await {
                 Ok(current) if with_keys_of(current.clone(), running) == *running => break,
                 Ok(current) => match save(current, running, credentials) {
                     Ok(()) => return,

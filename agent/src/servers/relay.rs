@@ -6,11 +6,12 @@ use std::task::{Context, Poll};
 
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::metrics::Text;
+use coracle_common::routes;
 use coracle_http::Io;
 use coracle_http::progress::Progress;
 use coracle_kubelet::server::{Body, IngressMetrics, NodeService, answer};
 use coracle_relay::transport::Relay;
-use coracle_relay::{Client, Connector, INVITATION_PATH};
+use coracle_relay::{Client, Connector};
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -50,7 +51,7 @@ impl tower::Service<Request<Incoming>> for LinkService {
 
     fn call(&mut self, request: Request<Incoming>) -> Self::Future {
         if request.method() == Method::POST
-            && request.uri().path() == INVITATION_PATH
+            && request.uri().path() == routes::NODE_RELAY.path
             && let Some(client) = &self.client
             && let Some(server) = self.server.clone().or_else(|| client.own_server())
         {

@@ -22,9 +22,6 @@ pub const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-bala
 /// into a machine, nor to receive the token of Prometheus.
 pub const MACHINE_TCP_PORTS: [u16; 4] = [22, KUBELET_PORT, CONTROLLER_MANAGER_PORT, SCHEDULER_PORT];
 
-/// Where a node's HTTP service answers with [`Announcements`]; `PUT` with a list of addresses has it announce these and no others.
-pub const ANNOUNCEMENTS_PATH: &str = "/coracle/load-balancer";
-
 /// What a node announces on its network segments.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcements {

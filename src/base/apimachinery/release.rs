@@ -7,8 +7,6 @@ use serde::{Deserialize, Serialize};
 
 /// The cluster versions that this binary can serve. A server migrates the data of an earlier one before it serves it.
 pub const CLUSTER_VERSIONS: ClusterVersions = ClusterVersions { min: 5, max: 6 };
-/// The path of a node's HTTP service by which servers upgrade it. The API server never proxies it.
-pub const UPGRADE_PATH: &str = "/coracle/upgrade";
 
 const BLOCK_SIZE: usize = 2048;
 const MARKER_SIZE: usize = 17;

@@ -24,14 +24,8 @@ pub const POD_HEADER: &str = "coracle-pod";
 pub const PREVIOUS_DIGEST_HEADER: &str = "coracle-previous-digest";
 /// With this parameter and a digest, the start of an upload returns the unfinished upload of that digest.
 pub const RESUME_PARAMETER: &str = "resume";
-/// A node posts a list of `NAME@DIGEST` to this path of the API, and receives a map of those that the cluster lacks. A value is true
-/// if the cluster has a record of the removal.
-pub const REMOVED_PATH: &str = "/coracle/kubelet/removed-images";
 /// The names in one such request.
 pub const REMOVED_NAMES_MAX: usize = 200;
-/// A server posts to this path of a node, with `namespace` and `purge` as parameters. The node then deletes its copies of removed
-/// images, and responds with that namespace's [`KeptCopy`]s.
-pub const COPIES_PATH: &str = "/coracle/removed-images";
 /// The largest manifest, in bytes.
 pub const MAX_MANIFEST: usize = 4 << 20;
 

@@ -5,10 +5,10 @@
 //! | `GET PATH/NAMESPACE[/POD][?workload=KIND/NAME]` | the API | a [`List`] |
 //! | `GET PATH/NAMESPACE/POD/log?uid=&node=`, with the options of `pods/log` | the API | the log |
 //! | `DELETE PATH/NAMESPACE[/POD][?workload=KIND/NAME]` | the API | a [`Purge`] |
-//! | `POST PURGE_PATH?` [`Namespace::query`] `[&pod=][&workload=]` | a node | a [`NodePurge`] |
+//! | `POST NODE_PURGED_PODS?` [`Namespace::query`] `[&pod=][&workload=]` | a node | a [`NodePurge`] |
 //! | `GET PATH?` [`Namespace::query`] `[&pod=][&workload=]` | a node | its [`DeletedPod`]s |
 //! | `GET PATH/UID?` [`Namespace::query`], with the options of `pods/log` | a node | the log |
-//! | `POST NAMESPACES_PATH` with a list of names | the API, from a node | those [`Namespace`]s that exist and are not being deleted |
+//! | `POST KUBELET_NAMESPACES` with a list of names | the API, from a node | those [`Namespace`]s that exist and are not being deleted |
 
 use coracle_apimachinery::client::query_escape;
 use serde::{Deserialize, Serialize};
@@ -17,10 +17,6 @@ use crate::query::Query;
 
 /// The prefix on the API and on a node's service.
 pub const PATH: &str = "/coracle/deleted-pods";
-/// Where a node purges logs. It is not [`PATH`], at which a node that cannot purge would respond with a list.
-pub const PURGE_PATH: &str = "/coracle/purged-pods";
-/// Where a node learns which namespaces still exist. It may not read their objects.
-pub const NAMESPACES_PATH: &str = "/coracle/kubelet/namespaces";
 /// Deleted pods that a node keeps, and that one response lists.
 pub const PODS_MAX: usize = 500;
 

@@ -13,9 +13,7 @@ pub const ENTRY_PORTS_ANNOTATION: &str = "coracle.io/entry-ports";
 pub const FRONTS_ANNOTATION: &str = "coracle.io/fronts";
 /// On [`SERVICE`]: the file of the access log that Traefik's chart enables; empty without one.
 pub const ACCESS_LOG_ANNOTATION: &str = "coracle.io/access-log";
-/// Where a server streams routes, endpoints and the Secrets that routes name to a node.
-pub const FEED_PATH: &str = "/coracle/ingress/feed";
-/// The query of [`FEED_PATH`] by which a node declares that its proxy passes on the clients whose Secrets it lacks.
+/// The query of [`INGRESS_FEED`](crate::routes::INGRESS_FEED) by which a node declares that its proxy passes on the clients whose Secrets it lacks.
 pub const PASSES_ON_QUERY: &str = "passesOn=true";
 /// The user and group of the proxy: outside the ranges of Debian and systemd, and inside that of a container with 65,536 ids.
 pub const USER_ID: u32 = 65527;

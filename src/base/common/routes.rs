@@ -74,13 +74,17 @@ macro_rules! routes {
 
 routes! {
     PING: Listener "*" "/ping", Anyone;
+    /// A machine with a short token learns the hash of the CA.
     JOIN_EXCHANGE: Listener "POST" "/coracle/v1/join/exchange", Anyone;
+    /// Returns the cross-signed certificates, which are public.
     JOIN_SUCCESSION: Listener "POST" "/coracle/v1/join/succession", Anyone;
     JOIN_SETTINGS: Listener "GET" "/coracle/v1/join/settings", Token;
     JOIN_AGENT: Listener "POST" "/coracle/v1/join/agent", Token;
     JOIN_SERVER: Listener "POST" "/coracle/v1/join/server", Token;
+    /// Gives the agent token to a holder of the server token.
     JOIN_AGENT_TOKEN: Listener "POST" "/coracle/v1/join/agent-token", Token;
     JOIN_REJOIN_AGENT: Listener "POST" "/coracle/v1/join/rejoin-agent", Secret;
+    /// Gives the keys to a server that has missed a rotation.
     JOIN_REJOIN_SERVER: Listener "POST" "/coracle/v1/join/rejoin-server", Secret;
     JOIN_HOLDER: Listener "POST" "/coracle/v1/join/holder", Nodes;
     PEER_ALERTS: Listener "GET" "/coracle/v1/peer/alerts", Servers;
@@ -103,7 +107,9 @@ routes! {
     METERED_LINK_PROTOCOL: Protocol "*" "coracle-metered-link/1", Nodes;
     INGRESS_FEED: Api "GET" "/coracle/ingress/feed", Nodes;
     KUBELET_CERTIFICATE: Api "POST" "/coracle/kubelet/certificate", Nodes;
+    /// Tells a node which namespaces still exist. It may not read their objects.
     KUBELET_NAMESPACES: Api "POST" "/coracle/kubelet/namespaces", Nodes;
+    /// Takes a list of `NAME@DIGEST`, and maps those that the cluster lacks to whether it has a record of their removal.
     KUBELET_REMOVED_IMAGES: Api "POST" "/coracle/kubelet/removed-images", Nodes;
     CERTIFICATES: Api "GET" "/coracle/v1/certificates", Readers;
     ROTATION: Api "GET" "/coracle/v1/certificates/rotation", Readers;
@@ -149,6 +155,7 @@ routes! {
     NODE_EVIDENCE: NodeProxy "*" evidence::PATH, Administrators;
     NODE_HISTORY: NodeProxy "*" history::PATH, Administrators;
     NODE_KEYS: NodeProxy "*" "/coracle/keys/*", Administrators;
+    /// Returns the addresses that the node announces. `PUT` with a list has it announce these and no others.
     NODE_LOAD_BALANCER: NodeProxy "*" "/coracle/load-balancer", Administrators;
     NODE_NETWORK: NodeProxy "*" "/coracle/network", Administrators;
     NODE_PATHS: NodeProxy "*" "/coracle/paths", Administrators;
@@ -161,7 +168,9 @@ routes! {
     NODE_DELETED_PODS: Link "GET" deleted_pods::PATH, Servers;
     NODE_DELETED_POD_LOG: Link "GET" "/coracle/deleted-pods/*", Servers;
     NODE_PURGED_PODS: Link "POST" "/coracle/purged-pods", Servers;
+    /// Invites the node to connect to the hub of this server.
     NODE_RELAY: Link "POST" "/coracle/relay", Servers;
+    /// The node deletes its copies of the removed images of `?namespace=&purge=`, and returns those that it has kept.
     NODE_REMOVED_IMAGES: Link "POST" "/coracle/removed-images", Servers;
 }
 

@@ -34,6 +34,3 @@ pub mod wire;
 
 pub use client::{Client, Connector};
 pub use hub::{Admission, Hub, Nodes};
-
-/// A server posts to this path over a node's tunnel to make the node connect to its hub.
-pub const INVITATION_PATH: &str = "/coracle/relay";

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::percent;
 use coracle_apimachinery::status::Status;
+use coracle_common::routes;
 use coracle_http::server::respond;
 use futures::{StreamExt, TryStreamExt};
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
@@ -16,7 +17,7 @@ use crate::shares::Resource;
 use crate::{Dashboard, bodies};
 
 /// Of Coracle's own paths, these are read; the others create credentials or change the machines.
-const OWN_PATHS: [&str; 2] = ["/coracle/v1/status", "/coracle/v1/snapshots"];
+const OWN_PATHS: [&str; 2] = [routes::STATUS.path, routes::SNAPSHOTS.path];
 
 /// Bytes of one page of Secrets that is read to remove their values.
 const SECRETS_MAX: usize = 16 << 20;

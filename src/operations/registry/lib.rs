@@ -68,7 +68,6 @@ use tokio_util::sync::CancellationToken;
 
 pub use catalog::has_images;
 pub use host::{Host, Server};
-pub use peers::PEER_PREFIX;
 pub use purge_log::repeat_purges;
 
 use crate::error::{Error, Result};

@@ -1,4 +1,4 @@
-//! Requests between servers, both sides. They are at `PEER_PREFIX SPACE/KIND/NAME`, and carry a server's certificate.
+//! Requests between servers, both sides. They are at [`PEER_IMAGES`] with `SPACE/KIND/NAME`, and carry a server's certificate.
 
 use std::sync::Arc;
 
@@ -6,6 +6,7 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
 use coracle_common::cluster_images::Errors;
 use coracle_common::query::Query;
+use coracle_common::routes::PEER_IMAGES;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -22,8 +23,6 @@ use crate::service::{Call, drain_if_refused, json};
 use crate::uploads::UploadId;
 use crate::{Registry, Server, blobs};
 
-/// What the paths between servers begin with.
-pub const PEER_PREFIX: &str = "/coracle/v1/peer/images/";
 /// The repository of a forwarded upload, which its responses name.
 const REPOSITORY_HEADER: &str = "coracle-repository";
 /// Stands for the space or the name in a path that has none.
@@ -32,7 +31,10 @@ const NONE: &str = "-";
 const MAX_MESSAGE: usize = 256 << 10;
 
 fn request(method: Method, space: impl std::fmt::Display, kind: &str, name: impl std::fmt::Display) -> Builder {
-    Request::builder().method(method).uri(format!("{PEER_PREFIX}{space}/{kind}/{name}")).header(HOST, "kubernetes")
+    Request::builder()
+        .method(method)
+        .uri(format!("{}{space}/{kind}/{name}", PEER_IMAGES.prefix()))
+        .header(HOST, "kubernetes")
 }
 
 impl Registry {
@@ -44,7 +46,8 @@ impl Registry {
 
     async fn dispatch_peer(self: &Arc<Self>, request: Request<Body>) -> Result<Response<Body>> {
         let (parts, body) = request.into_parts();
-        let path: Vec<&str> = parts.uri.path().strip_prefix(PEER_PREFIX).unwrap_or_default().split('/').collect();
+        let path: Vec<&str> =
+            parts.uri.path().strip_prefix(PEER_IMAGES.prefix()).unwrap_or_default().split('/').collect();
         if let [NONE, "needs", other] = path[..] {
             let other = other.parse().map_err(|_| Error::UnknownPath)?;
             return json(&self.needs(other).boxed().await?);

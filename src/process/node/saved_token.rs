@@ -17,11 +17,10 @@ use coracle_common::files::write_durably;
 use coracle_common::join::request::{RequestError, post};
 use coracle_common::join::token::{SERVER_USER, bootstrap_id};
 use coracle_common::join::{JoinToken, Login};
+use coracle_common::routes;
 use http::StatusCode;
 use ring::digest::{SHA256, digest};
 
-/// Where a holder of the server token gets the agent token, as a JSON string.
-pub const AGENT_TOKEN_PATH: &str = "/coracle/v1/join/agent-token";
 /// Where `install.sh` and a migration save the token, below the data directory.
 pub const TOKEN_FILE: &str = "join-token";
 /// `install.sh` does not save a token again whose digest is in this file.
@@ -51,7 +50,7 @@ async fn exchange(data_dir: &Path, server: &str, resolver: &Resolver) -> anyhow:
         Err(error) if error.is_final() => return Ok(()),
         connected => connected?,
     };
-    match post::<String>(connection, AGENT_TOKEN_PATH, &login, &()).await {
+    match post::<String>(connection, routes::JOIN_AGENT_TOKEN.path, &login, &()).await {
         Err(RequestError::Refused { code: StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, .. }) => {}
         response => {
             replace(data_dir, &saved, &response?)?;

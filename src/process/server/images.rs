@@ -8,8 +8,9 @@ use coracle_apimachinery::status::Status;
 use coracle_apiserver::ApiServer;
 use coracle_apiserver::nodes::image_copies;
 use coracle_apiserver::transport::protocols::Protocols;
-use coracle_common::cluster_images::{Copies, REMOVED_PATH};
-use coracle_registry::{FOLDER, Host, PEER_PREFIX, Registry, Server};
+use coracle_common::cluster_images::Copies;
+use coracle_common::routes;
+use coracle_registry::{FOLDER, Host, Registry, Server};
 use futures::future::{BoxFuture, FutureExt};
 use http::{Request, Response};
 
@@ -62,9 +63,15 @@ pub(crate) fn attach(api: &ApiServer, protocols: &Protocols, cluster: &Cluster, 
     let registry = Registry::new(api.backend().clone(), host, folder, api.shutdown());
     if !settings.is_witness {
         let (for_clients, for_nodes, for_peers) = (registry.clone(), registry.clone(), registry.clone());
-        api.add_path(REMOVED_PATH, Arc::new(move |request| for_nodes.clone().respond_to_node(request)));
+        api.add_path(
+            routes::KUBELET_REMOVED_IMAGES.path,
+            Arc::new(move |request| for_nodes.clone().respond_to_node(request)),
+        );
         api.serve_images(Box::new(move |path, request| for_clients.clone().respond(path, request)));
-        protocols.on_path(PEER_PREFIX, Arc::new(move |request, _, _| for_peers.clone().respond_to_peer(request)));
+        protocols.on_path(
+            routes::PEER_IMAGES.prefix(),
+            Arc::new(move |request, _, _| for_peers.clone().respond_to_peer(request)),
+        );
     }
     registry
 }

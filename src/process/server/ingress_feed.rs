@@ -10,9 +10,8 @@ use coracle_apimachinery::status::Status;
 use coracle_apiserver::ApiServer;
 use coracle_auth::Identity;
 use coracle_common::findings::{Code, Finding, Findings};
-use coracle_common::ingress::{
-    FEED_PATH, NODE_LABEL, PASSES_ON_QUERY, REPORT_ANNOTATION, holds_all_secrets, is_selected,
-};
+use coracle_common::ingress::{NODE_LABEL, PASSES_ON_QUERY, REPORT_ANNOTATION, holds_all_secrets, is_selected};
+use coracle_common::routes;
 use coracle_ingress::feed::{Audience, Authority, Hub, Options};
 use coracle_storage::objects::{ObjectError, Objects};
 use coracle_storage::scan;
@@ -39,7 +38,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, thiserror::Error)]
 enum Refusal {
-    #[error("only nodes may read {FEED_PATH}")]
+    #[error("only nodes may read {}", routes::INGRESS_FEED.path)]
     NoNode,
     #[error("the node is not registered")]
     NotRegistered,
@@ -238,7 +237,7 @@ pub fn attach(api: &ApiServer, raft: &coracle_raft::Node, settings: &Settings) {
         let passes_on = request.uri().query().is_some_and(|query| query.split('&').any(|it| it == PASSES_ON_QUERY));
         feed.clone().open(node.map(str::to_owned), passes_on).map(respond).boxed()
     };
-    api.add_path(FEED_PATH, Arc::new(handler));
+    api.add_path(routes::INGRESS_FEED.path, Arc::new(handler));
 }
 
 /// The Secrets in the feed, as sorted `namespace/name`. Any node may have had them, because pods move and labels change.

@@ -15,8 +15,8 @@ use coracle_auth::Identity;
 use coracle_auth::certificates::CertificateRequest;
 use coracle_auth::jwt::pem;
 use coracle_auth::pki::{LiveKeys, sign};
+use coracle_common::routes;
 use coracle_http::server::respond;
-use coracle_node::metrics::certificate::PATH;
 use futures::FutureExt;
 use http::{Request, Response, StatusCode};
 use serde_json::Value;
@@ -36,7 +36,7 @@ pub(crate) fn attach(admin: &Admin, keys: &LiveKeys) {
         let shared = shared.clone();
         async move { issue(&shared.0, &shared.1, request).await.unwrap_or_else(Status::into_response) }.boxed()
     };
-    admin.api.add_path(PATH, Arc::new(handler));
+    admin.api.add_path(routes::KUBELET_CERTIFICATE.path, Arc::new(handler));
 }
 
 /// Both the request and the chain are PEM in a JSON string.

@@ -13,6 +13,7 @@ use coracle_apiserver::transport::listener::{ApiService, Limits, Listener};
 use coracle_apiserver::transport::protocols::Protocols;
 use coracle_auth::pki::{ClusterKeys, ServerLeaf, server_leaf};
 use coracle_auth::{Authenticator, Authorizer, ServiceAccountTokens};
+use coracle_common::routes;
 use coracle_http::places::ConnectionLimits;
 use coracle_storage::objects::Objects;
 use coracle_tasks::Critical;
@@ -32,7 +33,7 @@ fn starting() -> Response<Body> {
 fn protocols() -> Protocols {
     let protocols = Protocols::default();
     health::serve_ping(&protocols);
-    protocols.on_path(coracle_common::join::protocol::PREFIX, Arc::new(|_, _, _| Box::pin(async { starting() })));
+    protocols.on_path(routes::JOIN_PREFIX, Arc::new(|_, _, _| Box::pin(async { starting() })));
     protocols
 }
 

@@ -3,7 +3,8 @@
 use std::process::Command;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use coracle_common::ingress::{FEED_PATH, NODE_LABEL};
+use coracle_common::ingress::NODE_LABEL;
+use coracle_common::routes;
 use serde_json::json;
 
 use super::{HOST, Load, first_commit, output, proxies, proxy_other_than, via, wait_for};
@@ -141,7 +142,8 @@ impl Shop {
             (&self.cluster.hosts[SERVER], format!("--as=system:node:{}", self.cluster.hosts[agent].name));
         let mut kubectl = server.command("kubectl");
         kubectl.arg("--kubeconfig").arg(server.kubeconfig());
-        let feed = first_commit(kubectl.args(["get", "--raw", FEED_PATH, &user, "--as-group=system:nodes"]));
+        let feed =
+            first_commit(kubectl.args(["get", "--raw", routes::INGRESS_FEED.path, &user, "--as-group=system:nodes"]));
         assert!(feed.contains("+ secrets. default/shop "), "{feed}");
         self.secrets_in(&feed)
     }

@@ -2,7 +2,8 @@
 
 use std::process::Command;
 
-use coracle_common::ingress::{FEED_PATH, NODE_LABEL, USER_ID};
+use coracle_common::ingress::{NODE_LABEL, USER_ID};
+use coracle_common::routes;
 use serde_json::json;
 
 use super::{HOST, SHOP, first_commit, no_proxy, output, proxies, proxy_other_than, via, wait_for};
@@ -112,7 +113,7 @@ fn only_nodes_read_the_feed_and_it_has_only_the_secrets_of_routes(server: &Serve
     server.kubectl(&["create", "secret", "generic", "named", "--from-literal=tls.crt=none"]);
     server.kubectl(&["create", "ingress", "other", "--rule=tls.example.com/*=shop:80,tls=named"]);
     let node = ["--as=system:node:n1", "--as-group=system:nodes"];
-    let feed = || first_commit(server.kubectl_command(&["get", "--raw", FEED_PATH]).args(node));
+    let feed = || first_commit(server.kubectl_command(&["get", "--raw", routes::INGRESS_FEED.path]).args(node));
     wait_for("+ secrets. default/named ", || Ok(feed()));
     assert!(!feed().contains("default/private"), "the Secret of another controller's Ingress");
     for name in ["named", "private"] {
@@ -120,7 +121,7 @@ fn only_nodes_read_the_feed_and_it_has_only_the_secrets_of_routes(server: &Serve
     }
     server.kubectl(&["create", "clusterrole", "all-paths", "--verb=get", "--non-resource-url=*"]);
     server.kubectl(&["create", "clusterrolebinding", "all-paths", "--clusterrole=all-paths", "--user=monitor"]);
-    let refusal = server.kubectl_try(&["get", "--raw", FEED_PATH, "--as=monitor"]).unwrap_err();
+    let refusal = server.kubectl_try(&["get", "--raw", routes::INGRESS_FEED.path, "--as=monitor"]).unwrap_err();
     assert!(refusal.contains("only nodes may read"), "{refusal}");
     server.kubectl(&["delete", "ingress", "other"]);
 }
@@ -195,7 +196,7 @@ fn only_registered_and_selected_nodes_with_a_proxy_get_the_secrets_of_routes() {
         let refusal = server.kubectl_try(&[arguments, &identity[..]].concat()).unwrap_err();
         assert!(refusal.contains(reason), "{refusal}");
     };
-    let (feed, selected) = (["get", "--raw", FEED_PATH], format!("{NODE_LABEL}=true"));
+    let (feed, selected) = (["get", "--raw", routes::INGRESS_FEED.path], format!("{NODE_LABEL}=true"));
     is_refused("edge", &feed, "not registered");
     server.apply(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "edge"}}).to_string());
     is_refused("edge", &feed, "has not reported");

@@ -5,7 +5,8 @@ use std::time::Duration;
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::client::{ApiError, Backoff, WaitForServer};
 use coracle_common::findings::{Code, Finding};
-use coracle_common::ingress::{FEED_PATH, PASSES_ON_QUERY};
+use coracle_common::ingress::PASSES_ON_QUERY;
+use coracle_common::routes;
 use coracle_host::secret_file::SecretFile;
 use futures::FutureExt;
 use futures::future::OptionFuture;
@@ -49,7 +50,8 @@ pub(super) fn forget(config: &Config) {
 /// A process of the previous release, which does not pass clients on, keeps its whole feed until its successor takes over. That
 /// feed stays off the disk.
 pub(super) async fn run(config: Config, commands: Commands, passes_on: bool) {
-    let path = if passes_on { format!("{FEED_PATH}?{PASSES_ON_QUERY}") } else { FEED_PATH.to_owned() };
+    let path = routes::INGRESS_FEED.path;
+    let path = if passes_on { format!("{path}?{PASSES_ON_QUERY}") } else { path.to_owned() };
     let (replica, changed) = (Mutex::new(Replica::new()), Notify::new());
     tokio::join!(
         fetch(&config, &path, &replica, &changed),

@@ -30,8 +30,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_common::deleted_pods::{DeletedPod, NAMESPACES_PATH, Namespace, NodePurge};
+use coracle_common::deleted_pods::{DeletedPod, Namespace, NodePurge};
 use coracle_common::pod::containers;
+use coracle_common::routes;
 use coracle_host::tree;
 use coracle_volumes::pod_copy;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
@@ -149,7 +150,7 @@ pub async fn maintain(context: &Context) {
             kept.added.notified().await;
         } else {
             // Without a response the logs stay. No reader depends on it, since each request names its namespace's uid.
-            let request = context.api.create::<_, Vec<Namespace>>(NAMESPACES_PATH, &asked.names);
+            let request = context.api.create::<_, Vec<Namespace>>(routes::KUBELET_NAMESPACES.path, &asked.names);
             match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
                 Ok(Ok(living)) => kept.with_index(move |index, _| index.follow(&asked, &living)).await,
                 Ok(Err(error)) => tracing::debug!(%error, "failed to check the namespaces of deleted pods"),

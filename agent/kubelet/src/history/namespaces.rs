@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Client;
-use coracle_common::deleted_pods::{NAMESPACES_PATH, Namespace, PODS_MAX};
+use coracle_common::deleted_pods::{Namespace, PODS_MAX};
 use coracle_common::history::namespace_key;
+use coracle_common::routes;
 use tokio::time::Instant;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,7 +49,9 @@ impl Namespaces {
             return;
         }
         self.failed = Some(Instant::now());
-        match tokio::time::timeout(TIMEOUT, api.create::<_, Vec<Namespace>>(NAMESPACES_PATH, &names)).await {
+        match tokio::time::timeout(TIMEOUT, api.create::<_, Vec<Namespace>>(routes::KUBELET_NAMESPACES.path, &names))
+            .await
+        {
             Ok(Ok(living)) => self.update(names, &living),
             Ok(Err(error)) => tracing::debug!(%error, "failed to read the namespaces for the history"),
             Err(_) => tracing::debug!("timed out reading the namespaces for the history"),

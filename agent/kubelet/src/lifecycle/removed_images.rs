@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::ApiError;
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::cluster_images::{KeptCopy, KeptFor, REMOVED_NAMES_MAX, REMOVED_PATH, is_in_domain, split_name};
+use coracle_common::cluster_images::{KeptCopy, KeptFor, REMOVED_NAMES_MAX, is_in_domain, split_name};
 use coracle_common::files;
 use coracle_common::pod::containers;
+use coracle_common::routes;
 use coracle_image_format::ImageError;
 use coracle_images::Image;
 use coracle_runtime::{ContainerFilter, RuntimeError, labels};
@@ -82,7 +83,7 @@ pub async fn check(context: &Context) -> Result<Vec<KeptCopy>, CheckError> {
     let names: Vec<&String> = images.iter().flat_map(pushed_names).collect();
     let mut absent = BTreeMap::new();
     for chunk in names.chunks(REMOVED_NAMES_MAX) {
-        let request = context.api.create::<_, BTreeMap<String, bool>>(REMOVED_PATH, &chunk);
+        let request = context.api.create::<_, BTreeMap<String, bool>>(routes::KUBELET_REMOVED_IMAGES.path, &chunk);
         absent.extend(tokio::time::timeout(REQUEST_TIMEOUT, request).await.map_err(|_| CheckError::Timeout)??);
     }
     // On a full disk the record may fail, and the copies must still go.

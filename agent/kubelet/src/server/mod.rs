@@ -56,16 +56,13 @@ use std::task::{Context as TaskContext, Poll};
 
 use bytes::Bytes;
 use coracle_apimachinery::error_chain::explain;
-use coracle_apimachinery::load_balancer::ANNOUNCEMENTS_PATH;
 use coracle_apimachinery::metrics::{MEDIA_TYPE, Text};
-use coracle_apimachinery::release::UPGRADE_PATH;
 use coracle_apimachinery::statusz::Statusz;
-use coracle_common::cluster_images::COPIES_PATH;
-use coracle_common::deleted_pods::PURGE_PATH;
 use coracle_common::evidence::Source;
 use coracle_common::exposition::Format;
 use coracle_common::pod::containers;
 use coracle_common::query::Query;
+use coracle_common::routes::{self, Entrance, Route};
 use coracle_network::announce::Announcer;
 use coracle_network::{Network, diagnosis};
 use coracle_runtime::{ContainerFilter, ContainerState, ContainerStatus};
@@ -162,7 +159,12 @@ impl NodeService {
         let path = request.uri().path().to_owned();
         let query = Query::parse(request.uri().query().unwrap_or_default());
         let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
+        let own = [Entrance::NodeProxy, Entrance::Link]
+            .map(|entrance| routes::find(entrance, request.method().as_str(), &path));
         let result = match parts.as_slice() {
+            _ if let [Some(route), _] | [_, Some(route)] = own => {
+                self.respond_own(route, &route.parameters(&path), &query, request).await
+            }
             ["healthz"] => {
                 let mut response = answer(StatusCode::OK, "text/plain; charset=utf-8", "ok");
                 // Servers compare clocks by it, and hyper's cached one stands still after the clock was set back.
@@ -182,39 +184,6 @@ impl NodeService {
             }
             ["pods"] => Ok(self.pods(|_| true)),
             ["runningpods"] => Ok(self.pods(super::status::has_running_container)),
-            ["coracle", "deleted-pods"] => deleted_pods::list(&self.context, &query).await,
-            ["coracle", "deleted-pods", uid] => deleted_pods::log(&self.context, uid, &query).await,
-            ["coracle", "keys", generation] => self.keys(generation),
-            ["coracle", "local-path", name @ (WORK | READ | WRITE)] if request.method() == Method::POST => {
-                Box::pin(local_path::work(&self.context, name, &query, request.into_body())).await
-            }
-            ["coracle", "local-path", folder] => {
-                Ok(local_path::respond(&self.context, request.method(), folder, &query).await)
-            }
-            ["coracle", "peers", node] => {
-                Ok(answer(StatusCode::OK, "application/json", json!(self.network.sighting(node)).to_string()))
-            }
-            ["coracle", "evidence"] => Ok(evidence::respond(&self.evidence, query.get("namespace")).await),
-            ["coracle", "history"] => {
-                Ok(answer(StatusCode::OK, "application/json", self.context.history.clone().respond(&query).await))
-            }
-            ["coracle", "usage"] => self.usage(),
-            ["coracle", "usage", namespace, pod] => {
-                Ok(answer(StatusCode::OK, "application/json", self.usage.history(namespace, pod).to_string()))
-            }
-            _ if path == PURGE_PATH && request.method() == Method::POST => {
-                deleted_pods::purge(&self.context, &query).await
-            }
-            _ if path == COPIES_PATH && request.method() == Method::POST => {
-                image_copies::remove(self.context.clone(), &query).await
-            }
-            _ if path == UPGRADE_PATH => upgrade::respond(self.context.config.upgrade.as_ref(), request).await,
-            _ if path == diagnosis::PATH => self.probe_network().await,
-            _ if path == diagnosis::PEER_PATHS => {
-                let paths = self.network.measure_paths().await;
-                Ok(answer(StatusCode::OK, "application/json", json!(paths).to_string()))
-            }
-            _ if path == ANNOUNCEMENTS_PATH => self.announce(request).await,
             ["metrics", "cadvisor"] => cadvisor::metrics(&self.context, &self.statuses).await,
             ["stats", "summary"] => {
                 let is_full = query.get("only_cpu_and_memory") != Some("true");
@@ -239,6 +208,44 @@ impl NodeService {
             _ => Err(Refusal::not_found("404 page not found")),
         };
         result.unwrap_or_else(|Refusal(status, text)| answer(status, "text/plain; charset=utf-8", text))
+    }
+
+    async fn respond_own(
+        &self,
+        route: Route,
+        parameters: &[&str],
+        query: &Query,
+        request: Request<Incoming>,
+    ) -> Result<Response<Body>, Refusal> {
+        let json = |text: String| Ok(answer(StatusCode::OK, "application/json", text));
+        match (route, parameters) {
+            (routes::NODE_DELETED_PODS, []) => deleted_pods::list(&self.context, query).await,
+            (routes::NODE_DELETED_POD_LOG, [uid]) => deleted_pods::log(&self.context, uid, query).await,
+            (routes::NODE_PURGED_PODS, []) => deleted_pods::purge(&self.context, query).await,
+            (routes::NODE_REMOVED_IMAGES, []) => image_copies::remove(self.context.clone(), query).await,
+            (routes::NODE_KEYS, [generation]) => self.keys(generation),
+            (routes::NODE_LOCAL_PATH, [name @ (WORK | READ | WRITE)]) if request.method() == Method::POST => {
+                Box::pin(local_path::work(&self.context, name, query, request.into_body())).await
+            }
+            (routes::NODE_LOCAL_PATH, [folder]) => {
+                Ok(local_path::respond(&self.context, request.method(), folder, query).await)
+            }
+            (routes::NODE_PEERS, [node]) => json(json!(self.network.sighting(node)).to_string()),
+            (routes::NODE_EVIDENCE, []) => Ok(evidence::respond(&self.evidence, query.get("namespace")).await),
+            (routes::NODE_HISTORY, []) => {
+                Ok(answer(StatusCode::OK, "application/json", self.context.history.clone().respond(query).await))
+            }
+            (routes::NODE_USAGE, []) => self.usage(),
+            (routes::POD_USAGE, [namespace, pod]) => json(self.usage.history(namespace, pod).to_string()),
+            (routes::NODE_UPGRADE, []) => upgrade::respond(self.context.config.upgrade.as_ref(), request).await,
+            (routes::NODE_NETWORK, []) => self.probe_network().await,
+            (routes::NODE_PATHS, []) => {
+                let paths = self.network.measure_paths().await;
+                json(json!(paths).to_string())
+            }
+            (routes::NODE_LOAD_BALANCER, []) => self.announce(request).await,
+            _ => Err(Refusal::not_found("404 page not found")),
+        }
     }
 
     /// A server names the generation of the cluster's keys; the answer is how far this node has followed.

@@ -31,10 +31,6 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::Code;
 use coracle_common::overlay::OverlayBackend;
 
-/// Where a node's HTTP service runs the probes and responds with a list of [`Failure`]s.
-pub const PATH: &str = "/coracle/network";
-/// Where it responds with the result of [`Network::measure_paths`](crate::Network::measure_paths).
-pub const PEER_PATHS: &str = "/coracle/paths";
 /// Below `DATA/agent`: the [`Setup`], and the lock that holds the last result.
 const SETUP_FILE: &str = "probes.json";
 const LOCK_FILE: &str = "probes.lock";

@@ -397,7 +397,7 @@ mod tests {
     #[test]
     fn the_built_in_policy_leaves_out_only_the_nodes_that_poll_their_namespaces() {
         let policy = Policy::built_in().unwrap();
-        let poll = Attributes { verb: "post", ..path(coracle_common::deleted_pods::NAMESPACES_PATH) };
+        let poll = Attributes { verb: "post", ..path(coracle_common::routes::KUBELET_NAMESPACES.path) };
         assert_eq!(policy.decide(Some(&user("system:node:n", &["system:nodes"])), &poll).level, Level::None);
         assert_eq!(policy.decide(Some(&user("jane", &["system:authenticated"])), &poll).level, Level::Metadata);
     }

@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 use spake2::{Ed25519Group, Identity, Password, Spake2};
 
 use super::pinned::{self, ConnectError};
-use super::protocol::EXCHANGE_PATH;
 use super::request::{RequestError, send};
 use super::token::{CaHash, Login, Token, bootstrap_id};
 use crate::dns::resolve::Resolver;
+use crate::routes;
 
 /// The machine does not know which secret it holds: the server's or the agents', current or from before a rotation. Each has an
 /// exchange of its own.
@@ -140,7 +140,8 @@ pub async fn complete(resolver: &Resolver, address: &str, secret: &str) -> Resul
         let session = SessionBinding::of(stream.session());
         let session = session.ok_or_else(|| ConnectError::NoExchange(address.to_owned()))?;
         let (exchange, request) = Exchange::start(secret, session);
-        let response = send(stream, EXCHANGE_PATH, None, &request).await.map_err(|error| meaning(address, error))?;
+        let response =
+            send(stream, routes::JOIN_EXCHANGE.path, None, &request).await.map_err(|error| meaning(address, error))?;
         exchange.finish(response).ok_or_else(|| ConnectError::Unproved(address.to_owned()))
     };
     let timed_out = |_| ConnectError::Connect(address.to_owned(), std::io::ErrorKind::TimedOut.into());

@@ -6,9 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::hardware::Fingerprint;
 
-/// Takes a [`HolderRequest`] with the node's certificate and returns a [`HolderResponse`].
-pub const HOLDER_PATH: &str = "/coracle/v1/join/holder";
-
 /// One boot of one machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Boot {

@@ -1,6 +1,6 @@
 //! What machines that join send to a server, and what they get: one type for both sides.
 //!
-//! `POST` [`AGENT_PATH`] with an [`AgentRequest`] answers an [`AgentResponse`]. What joining servers exchange at [`SERVER_PATH`]
+//! `POST` [`JOIN_AGENT`](crate::routes::JOIN_AGENT) with an [`AgentRequest`] answers an [`AgentResponse`]. What joining servers exchange at [`JOIN_SERVER`](crate::routes::JOIN_SERVER)
 //! only servers know.
 
 use std::collections::BTreeMap;
@@ -11,17 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use super::token::CaHash;
 use crate::overlay::OverlayBackend;
-
-/// What the paths begin with.
-pub const PREFIX: &str = "/coracle/v1/join/";
-/// Where agents join.
-pub const AGENT_PATH: &str = "/coracle/v1/join/agent";
-/// Where servers join.
-pub const SERVER_PATH: &str = "/coracle/v1/join/server";
-/// Where a machine with a short token learns the hash of the CA.
-pub const EXCHANGE_PATH: &str = "/coracle/v1/join/exchange";
-/// Where a member reads the current [`ClusterSettings`].
-pub const SETTINGS_PATH: &str = "/coracle/v1/join/settings";
 
 /// What an agent sends.
 #[derive(Debug, Serialize, Deserialize)]

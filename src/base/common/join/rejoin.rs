@@ -14,13 +14,8 @@ use serde_json::Value;
 use super::pinned::{self, ConnectError, PinnedConnection};
 use super::request::{RequestError, send};
 use crate::dns::resolve::Resolver;
+use crate::routes;
 
-/// Takes an `AgentRequest`, in which the node secret is the credential.
-pub const AGENT_PATH: &str = "/coracle/v1/join/rejoin-agent";
-/// Where a server that missed a rotation gets the keys.
-pub const SERVER_PATH: &str = "/coracle/v1/join/rejoin-server";
-/// Returns the cross-signed certificates, which are public.
-pub const SUCCESSION_PATH: &str = "/coracle/v1/join/succession";
 /// Rotations that a machine may miss; webpki accepts at most six intermediates.
 pub const MAX_SUCCESSION: usize = 5;
 /// It allows for round trips of several seconds, and the machine repeats an attempt that has timed out.
@@ -82,7 +77,7 @@ async fn connect(
         result => return Ok(result?),
     }
     let stream = pinned::connect_unproved(resolver, address).await?;
-    let succession: Vec<ByteString> = match send(stream, SUCCESSION_PATH, None, &Value::Null).await {
+    let succession: Vec<ByteString> = match send(stream, routes::JOIN_SUCCESSION.path, None, &Value::Null).await {
         Err(error @ RequestError::Http(_)) => return Err(error.into()),
         // The other end has proved nothing, so its text is not shown.
         result => result.unwrap_or_default(),

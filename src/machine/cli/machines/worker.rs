@@ -13,9 +13,9 @@ use coracle_common::dns::resolve::Resolver;
 use coracle_common::findings::{self, Code, Finding};
 use coracle_common::instance::Instance;
 use coracle_common::join::credentials::Credentials;
-use coracle_common::join::protocol::SERVER_PATH;
 use coracle_common::join::request::{RequestError, post};
 use coracle_common::join::{CaHash, Token, pinned};
+use coracle_common::routes;
 use coracle_node::lock::{DataDirLock, pid_file};
 use coracle_server::cluster::remembered;
 use http::StatusCode;
@@ -176,7 +176,7 @@ fn token_refusal(address: &str, token: &str) -> anyhow::Result<Option<String>> {
     let resolver = Resolver::new("/etc/resolv.conf".into());
     let connect = tokio::time::timeout(CONNECT_TIMEOUT, pinned::connect(&resolver, address, token.ca_hash));
     let connection = runtime.block_on(connect).with_context(|| format!("connect to {address}"))??;
-    match runtime.block_on(post::<Value>(connection, SERVER_PATH, &token.login, &())) {
+    match runtime.block_on(post::<Value>(connection, routes::JOIN_SERVER.path, &token.login, &())) {
         Ok(_) | Err(RequestError::Refused { code: StatusCode::BAD_REQUEST, .. }) => Ok(None),
         Err(RequestError::Refused { code: StatusCode::UNAUTHORIZED, message }) => Ok(Some(message)),
         Err(error) => Err(error).with_context(|| format!("try the token at {address}")),

@@ -8,7 +8,7 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::Client;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::join::JoinToken;
-use coracle_common::join::protocol::SETTINGS_PATH;
+use coracle_common::routes;
 use futures::future::LocalBoxFuture;
 use http::{Request, header};
 
@@ -92,7 +92,7 @@ async fn try_token(journal: &Journal, first: Client) -> Option<bool> {
         Ok((_, login)) => login,
         Err(error) => return error.is_final().then_some(false),
     };
-    let request = Request::get(SETTINGS_PATH).header(header::AUTHORIZATION, login.authorization());
+    let request = Request::get(routes::JOIN_SETTINGS.path).header(header::AUTHORIZATION, login.authorization());
     let Ok(request) = request.body(Body::empty()) else { return Some(false) };
     match first.open(request).await {
         Ok(_) => Some(true),

@@ -7,13 +7,12 @@ use std::time::{Duration, Instant};
 use coracle_apimachinery::client::{Backoff, Client};
 use coracle_apimachinery::clock;
 use coracle_auth::pki::{LeafRequest, LiveKeys, Usage};
+use coracle_common::routes;
 use rustls::ServerConfig;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use serde_json::Value;
 
-/// Where a server signs an agent's request.
-pub const PATH: &str = "/coracle/kubelet/certificate";
 /// Also how long a certificate lags behind a new CA or address.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(300);
 /// Short at first, because the port opens before the Node is registered.
@@ -92,7 +91,8 @@ async fn request(api: &Client) -> anyhow::Result<Arc<ServerConfig>> {
     let (key, params) =
         (rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?, rcgen::CertificateParams::default());
     let request = Value::from(params.serialize_request(&key)?.pem()?);
-    let pem: Value = tokio::time::timeout(REQUEST_TIMEOUT, api.create(PATH, &request)).await??;
+    let pem: Value =
+        tokio::time::timeout(REQUEST_TIMEOUT, api.create(routes::KUBELET_CERTIFICATE.path, &request)).await??;
     let chain = CertificateDer::pem_slice_iter(pem.as_str().unwrap_or_default().as_bytes()).flatten().collect();
     config(chain, PrivatePkcs8KeyDer::from(key.serialize_der()).into())
 }

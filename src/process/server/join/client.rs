@@ -11,10 +11,10 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_auth::pki::{CLUSTER_KEY, ClusterKey, PkiError, record};
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::join::pinned::ConnectError;
-use coracle_common::join::protocol::SERVER_PATH;
 use coracle_common::join::request::{RequestError, post};
 use coracle_common::join::token::SERVER_USER;
 use coracle_common::join::{BadToken, JoinToken, Login};
+use coracle_common::routes;
 use http::StatusCode;
 use tokio::sync::watch;
 
@@ -158,7 +158,7 @@ async fn attempt(
         _ => error.into(),
     })?;
     check_login(&login)?;
-    let answer = post::<ServerResponse>(connection, SERVER_PATH, &login, request).await;
+    let answer = post::<ServerResponse>(connection, routes::JOIN_SERVER.path, &login, request).await;
     answer.map_err(|error| meaning(server, error))
 }
 

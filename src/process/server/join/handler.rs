@@ -18,15 +18,12 @@ use coracle_auth::jwt;
 use coracle_auth::node_claims::{self, Proof};
 use coracle_auth::pki::{ClusterKeys, files, sign};
 use coracle_common::join::exchange::SessionBinding;
-use coracle_common::join::holder::HOLDER_PATH;
-use coracle_common::join::protocol::{
-    AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings, EXCHANGE_PATH, SERVER_PATH, SETTINGS_PATH,
-};
+use coracle_common::join::protocol::{AgentRequest, AgentResponse, ClusterSettings};
 use coracle_common::join::rejoin;
 use coracle_common::join::token::AGENT_USER;
+use coracle_common::routes::{self, Entrance};
 use coracle_http::places::network;
 use coracle_http::server::respond;
-use coracle_node::saved_token::AGENT_TOKEN_PATH;
 use coracle_storage::objects::Objects;
 use coracle_system_controllers::server_aliases;
 use coracle_tasks::fair::{Lane, Owner, Turn};
@@ -67,7 +64,7 @@ struct JoinHandler {
     turns: Lane,
 }
 
-/// The handler of [`coracle_common::join::protocol::PREFIX`].
+/// The handler of [`routes::JOIN_PREFIX`].
 pub fn handler(cluster: Cluster) -> UnauthenticatedHandler {
     let bootstrap = BootstrapTokens::new(Objects::new(cluster.node.store().clone()));
     let turns = Lane::new(AT_ONCE);
@@ -89,19 +86,19 @@ impl JoinHandler {
         let (parts, body) = request.into_parts();
         let posted = if parts.method == Method::POST { parts.uri.path() } else { "" };
         // Neither guesses a secret, so a neighbour's wrong tokens must not delay them.
-        if posted == HOLDER_PATH {
+        if posted == routes::JOIN_HOLDER.path {
             return self.holder(certificate, body, address).await;
-        } else if posted == rejoin::SUCCESSION_PATH {
+        } else if posted == routes::JOIN_SUCCESSION.path {
             body.collect(MAX_EXCHANGE).await?;
             return json(serde_json::to_vec(&self.cluster.keyring.keys.current().succession));
         }
         if let Some(seconds) = self.limiter.wait(address.ip(), Instant::now()) {
             return Err(Status::too_many_requests("too many wrong tokens from this address", seconds));
         }
-        if posted == EXCHANGE_PATH {
+        if posted == routes::JOIN_EXCHANGE.path {
             return self.exchange(parts.extensions.get().copied(), body, address).await;
         }
-        if [rejoin::AGENT_PATH, rejoin::SERVER_PATH].contains(&posted) {
+        if [routes::JOIN_REJOIN_AGENT.path, routes::JOIN_REJOIN_SERVER.path].contains(&posted) {
             let response = self.rejoin(posted, body, address).await;
             if response.as_ref().is_err_and(|status| matches!(status.code(), 400 | 401 | 409)) {
                 self.limiter.failed(address.ip(), Instant::now());
@@ -115,7 +112,7 @@ impl JoinHandler {
         }
         let grade = grade?;
         crate::recovery::drill::check_join(&self.cluster)?;
-        if parts.method == Method::GET && parts.uri.path() == SETTINGS_PATH {
+        if parts.method == Method::GET && parts.uri.path() == routes::JOIN_SETTINGS.path {
             // A server that lags behind would make the node return to earlier settings.
             self.cluster.node.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
             let settings = serde_json::to_vec(&self.node_settings(&self.cluster.keyring.keys.current())?);
@@ -125,17 +122,17 @@ impl JoinHandler {
             return Err(Status::method_not_allowed());
         }
         let body = body.collect(MAX_REQUEST).await?;
-        let answer = match parts.uri.path() {
-            SERVER_PATH => {
+        let answer = match routes::find(Entrance::Listener, "POST", posted) {
+            Some(routes::JOIN_SERVER) => {
                 grade.admits_server()?;
                 serde_json::to_vec(&self.server(parse(&body)?, address).await?)
             }
-            AGENT_TOKEN_PATH => {
+            Some(routes::JOIN_AGENT_TOKEN) => {
                 grade.admits_server()?;
                 let keys = self.stored_keys()?;
                 serde_json::to_vec(&files::join_token(&keys, AGENT_USER, &keys.agent_secret))
             }
-            AGENT_PATH => {
+            Some(routes::JOIN_AGENT) => {
                 let request: AgentRequest = parse(&body)?;
                 if matches!(&grade, TokenRole::Node(name) if *name != request.node_name) {
                     let why = "nodeName: the certificate belongs to another node";
@@ -180,7 +177,9 @@ impl JoinHandler {
         crate::recovery::drill::check_join(&self.cluster)?;
         let _turn = self.turn(address)?;
         json(match path {
-            rejoin::AGENT_PATH => serde_json::to_vec(&self.agent(parse(&body)?, Proof::Secret).await?),
+            _ if path == routes::JOIN_REJOIN_AGENT.path => {
+                serde_json::to_vec(&self.agent(parse(&body)?, Proof::Secret).await?)
+            }
             _ => serde_json::to_vec(&missed::respond(&self.cluster, &self.newest_keys().await?, &parse(&body)?)?),
         })
     }

@@ -18,6 +18,7 @@ use coracle_common::dns::resolve::Resolver;
 use coracle_common::findings::{Code, Finding};
 use coracle_common::join::pinned::{self, ConnectError};
 use coracle_common::join::{CaHash, rejoin};
+use coracle_common::routes;
 use coracle_raft::id_text::to_text;
 use coracle_store::{Op, Txn};
 use coracle_system_controllers::server_aliases;
@@ -149,7 +150,7 @@ async fn fetch(admin: &Admin, keys: &ClusterKeys) -> anyhow::Result<()> {
             continue;
         }
         let request = serde_json::to_value(own_request(admin, keys)?)?;
-        match rejoin::post(&resolver, &address, root, rejoin::SERVER_PATH, &request).await {
+        match rejoin::post(&resolver, &address, root, routes::JOIN_REJOIN_SERVER.path, &request).await {
             Ok(response) => {
                 let Response { cluster_key, keys } = serde_json::from_value(response)?;
                 cluster.keyring.adopt(&cluster_key, &STANDARD.decode(keys)?)?;

@@ -181,7 +181,7 @@ fn a_drill_that_gets_the_address_of_a_server_attracts_no_machine() {
     reports(&cluster, spare, "is a restore drill");
     let status = cluster.get(spare, "/coracle/v1/status").unwrap().1.to_string();
     assert!(!status.contains("cannot reach itself"), "{status}");
-    let rejoin = cluster.call(spare, http::Method::POST, coracle_common::join::rejoin::AGENT_PATH, None);
+    let rejoin = cluster.call(spare, http::Method::POST, coracle_common::routes::JOIN_REJOIN_AGENT.path, None);
     assert_eq!(rejoin.ok().map(|(code, _)| code), Some(503));
 
     let swap = |cluster: &mut Cluster| {
