@@ -71,10 +71,9 @@ fn only_burstable_containers_swap_and_only_under_limited_swap() {
     run_pod(&server, "before", "shell:1", &small());
     assert_eq!(read(container_file(&server, "before", "memory.swap.max")), "0");
     fill(&server, "before").unwrap_err();
-    assert_eq!(field(&server, "node/n1", "{.status.nodeInfo.swap}"), "");
+    await_field(&server, "node/n1", "{.status.nodeInfo.swap.capacity}", &swap.to_string());
 
     server.restart_with(&["--memory-swap=LimitedSwap"]);
-    await_field(&server, "node/n1", "{.status.nodeInfo.swap.capacity}", &swap.to_string());
     run_pod(&server, "swapping", "shell:1", &small());
     run_pod(&server, "fixed", "shell:1", &json!({"limits": {"memory": "48Mi"}}));
     assert_eq!(read(container_file(&server, "fixed", "memory.swap.max")), "0");

@@ -283,8 +283,7 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
         .into_iter()
         .map(|image| ContainerImage { names: Some(listed_names(image)), size_bytes: i64::try_from(image.size).ok() });
     let mut info = input.machine.info.clone();
-    // After a rollback, a release that does not know the field takes it for a change and rewrites the status without end.
-    if input.config.reserves.swap_behavior == reserves::SwapBehavior::LimitedSwap && input.machine.swap > 0 {
+    if input.machine.swap > 0 {
         info.swap = Some(NodeSwapStatus { capacity: Some(input.machine.swap) });
     }
     NodeStatus {
@@ -454,10 +453,10 @@ mod tests {
     }
 
     #[test]
-    fn the_node_shows_its_swap_only_if_pods_can_use_it() {
+    fn the_node_shows_its_swap_if_it_has_any() {
         use reserves::SwapBehavior::{LimitedSwap, NoSwap};
         for (behavior, swap, expected) in
-            [(NoSwap, 4096, None), (LimitedSwap, 0, None), (LimitedSwap, 4096, Some(4096))]
+            [(NoSwap, 4096, Some(4096)), (LimitedSwap, 0, None), (LimitedSwap, 4096, Some(4096))]
         {
             let mut config = AgentConfig::new("/data".into(), "n1".into());
             config.reserves.swap_behavior = behavior;
