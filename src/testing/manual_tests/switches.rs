@@ -1,6 +1,6 @@
 //! `docs/switches.md` against [`WiderDefault`].
 
-use coracle_apimachinery::defaults::WiderDefault;
+use coracle_apimachinery::defaults::{RETIRED, WiderDefault};
 
 use super::assert_none;
 use super::pages::{self, Page};
@@ -30,9 +30,12 @@ fn every_switch_has_one_row_with_both_states() {
 #[test]
 fn the_manual_and_the_program_name_no_other_switch() {
     let manual = pages::below("docs").into_iter().map(|page| (page.path.clone(), pages::read(&page.path)));
-    let real = names();
     let mut unknown = Vec::new();
     for (path, text) in manual.chain(pages::program(&["src", "agent"])) {
+        let mut real = names();
+        if path.ends_with("apimachinery/defaults.rs") {
+            real.extend(RETIRED.map(|key| key.strip_prefix(PREFIX).unwrap()));
+        }
         let ends_name = |c: char| !c.is_ascii_lowercase() && c != '-';
         let named = text.split(PREFIX).skip(1).filter_map(|rest| rest.split(ends_name).next());
         // kubectl removes an annotation whose name is followed by a hyphen.

@@ -293,7 +293,9 @@ fn a_connection_moves_to_the_relay_and_returns_to_the_direct_path() {
 #[ignore = "waits for failed probes"]
 fn an_upgraded_cluster_relays_a_private_pair_only_while_the_switch_of_its_finding_is_on() {
     let mut cluster = Cluster::of(1, 0, &[]);
-    cluster.kubectl(0, &["annotate", "namespace/kube-system", "defaults.coracle.io/relay-"]).unwrap();
+    cluster
+        .kubectl(0, &["annotate", "--overwrite", "namespace/kube-system", "defaults.coracle.io/relay=encryption-only"])
+        .unwrap();
     let agent = cluster.add(Role::Agent, &[]);
     cluster.hosts[agent].nft(FIREWALL);
     let [first, second] = pods_on(&mut cluster, [0, agent]);

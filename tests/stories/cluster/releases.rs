@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use coracle_apimachinery::defaults;
 use coracle_apimachinery::release::CLUSTER_VERSIONS;
 use http::Method;
 use serde_json::{Value, json};
@@ -82,12 +83,21 @@ fn for_each_release(state: &str, prepare: impl Fn(&Cluster, &Path)) {
         let has_image = !WITHOUT_PUSHED_IMAGE.iter().any(|name| archive.ends_with(name));
         assert_eq!(expected["pushedImage"].is_object(), has_image, "whether {archive:?} records a pushed image");
         compare(&cluster, &expected);
+        assert_switches_are_migrated(&cluster);
         use_state(&cluster, &expected);
         // After the controllers have had their turn, and in whatever format this binary has written.
         cluster.hosts[0].stop();
         cluster.start(0);
         cluster.wait_ready(0);
         compare(&cluster, &expected);
+    }
+}
+
+fn assert_switches_are_migrated(cluster: &Cluster) {
+    let (_, system) = cluster.get(0, defaults::NAMESPACE_PATH).unwrap();
+    assert_eq!(defaults::migration(&system), None);
+    for switch in defaults::WiderDefault::ALL {
+        assert!(system["metadata"]["annotations"][switch.annotation()].is_string(), "{switch:?} in {system}");
     }
 }
 

@@ -57,20 +57,3 @@ fn a_multiplexer_delegates_to_the_built_in_network_which_limits_bandwidth() {
     assert!(server.uninstall().status.success());
     assert!(!published.exists() && !plugins.path("bin/coracle-cni").exists());
 }
-
-#[test]
-fn an_earlier_cluster_neither_awaits_nor_wakes_plug_ins_and_ignores_bandwidth() {
-    let plugins = Plugins::new();
-    let mut server = plugins.server(&[]);
-    server.apply(&pod("typo", json!({"kubernetes.io/egress-bandwidth": "fast"}), json!([])));
-    shows("NetworkNotReady", || events(&server, "typo"));
-    server.kubectl(&["annotate", "namespace/kube-system", "defaults.coracle.io/pod-network-"]);
-    wait_ready(&server, "typo");
-    shows("pod-network=true", || events(&server, "typo"));
-
-    plugins.write("net.d/00-multus.conf", r#"{"cniVersion": "1.0.0", "name": "both", "type": "multus"}"#);
-    let [conf, bin] = plugins.flags();
-    server.restart_with(&["--flannel-backend=vxlan", &conf, &bin]);
-    shows("pod-network=true, or", || Ok(server.coracle(&["status"])));
-    assert!(!plugins.path("net.d/10-flannel.conflist").exists());
-}

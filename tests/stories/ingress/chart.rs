@@ -82,8 +82,7 @@ fn the_values_of_traefiks_chart_apply_until_a_real_traefik_takes_its_service() {
         output(via(cluster.hosts[0].command("curl"), &node).arg(format!("http://{HOST}:81/")))
     });
 
-    kubectl("annotate namespace kube-system defaults.coracle.io/traefik-chart-").unwrap();
-    wait_for("defaults.coracle.io/traefik-chart=true", findings);
+    kubectl("-n kube-system delete helmchartconfig traefik").unwrap();
     wait_for("Hello from shop", || get(&node, 80));
     wait_for("ClusterIP", || kubectl("-n kube-system get service traefik"));
 

@@ -74,11 +74,5 @@ fn ingress_routes_serve_requests_and_connections_unless_they_are_dormant() {
     let mut curl = super::via(server.host.outside("curl"), &server.host.address);
     assert!(output(curl.args(["-k", "https://private.test/"])).unwrap_err().contains("(35)"));
 
-    server.kubectl(&["annotate", "namespace", "kube-system", "defaults.coracle.io/traefik-kinds-"]);
-    expect(&server, &[("http://a.test/", " 404 "), ("http://b.test/metrics", "one /metrics")]);
-    server.kubectl(&["annotate", "namespace", "kube-system", "defaults.coracle.io/class-matching-"]);
-    server.kubectl(&["annotate", "ingress", "c", "traefik.ingress.kubernetes.io/router.middlewares=auth@file"]);
-    for expected in ["traefik-kinds=true", "class-matching=true", "ingressrouteudp default/dns is not served"] {
-        wait_for(expected, || Ok(server.coracle(&["status"])));
-    }
+    wait_for("ingressrouteudp default/dns is not served", || Ok(server.coracle(&["status"])));
 }

@@ -202,18 +202,8 @@ fn a_taken_port_is_reported_and_serves_the_summary_once_it_is_free() {
     let started = server.kubectl(&["get", "pod/web", "-o", "jsonpath={..running.startedAt}"]);
     assert_eq!(summary["pods"][0]["containers"][0]["startTime"], started);
 
-    let series = || server.kubectl(&["get", "--raw", "/api/v1/nodes/n1/proxy/metrics/cadvisor"]);
-    let has = |text: String| {
-        ["id=\"/", "failure_type", "/pause", "container_memory_failures_total{"].map(|part| text.contains(part))
-    };
-    assert_eq!(has(series()), [true; 4]);
-    server.kubectl(&[
-        "annotate",
-        "namespace/kube-system",
-        "defaults.coracle.io/kubelet-port-",
-        "defaults.coracle.io/cadvisor-series-",
-    ]);
-    server.kubectl(&["-n", "kube-system", "create", "service", "clusterip", "kubelet", "--tcp=10250"]);
-    reports("defaults.coracle.io/kubelet-port=true");
-    assert_eq!(has(series()), [false, false, false, true]);
+    let series = server.kubectl(&["get", "--raw", "/api/v1/nodes/n1/proxy/metrics/cadvisor"]);
+    for part in ["id=\"/", "failure_type", "/pause", "container_memory_failures_total{"] {
+        assert!(series.contains(part), "{part} in {series}");
+    }
 }

@@ -50,19 +50,31 @@ fn patches_and_labels_give_no_new_rights() {
 #[test]
 fn an_upgrade_does_not_open_the_logs_of_machines_to_readers() {
     // The kubelet's refusal shows that a request was authorized, and the logs of the test machine stay unread.
-    let server = Server::start(&["--enable-system-log-handler=false"]);
+    let flags = ["--enable-system-log-handler=false"];
+    let mut server = Server::start(&flags);
     allow(&server, "scraper", "get", "nodes/proxy");
     allow(&server, "operator", "get,create", "nodes/proxy");
-    let expect = |user: &str, reason: &str| {
+    let expect = |server: &Server, user: &str, reason: &str| {
         assert_eventually!(60, format!("{user} gets {reason}"), {
             let why = server.kubectl_try(&["get", "--raw", "/api/v1/nodes/n1/proxy/logs/", "--as", user]).unwrap_err();
             if why.contains(reason) { Ok(()) } else { Err(why) }
         });
     };
-    expect("scraper", "MethodNotAllowed");
-    server.kubectl(&["annotate", "namespace/kube-system", "defaults.coracle.io/node-logs-"]);
-    expect("scraper", r#"cannot create resource "nodes/proxy""#);
-    expect("operator", "MethodNotAllowed");
+    let (refused, authorized) = (r#"cannot create resource "nodes/proxy""#, "MethodNotAllowed");
+    expect(&server, "scraper", authorized);
+
+    // This is the Namespace of a cluster that is older than the switch.
+    let annotate = ["annotate", "namespace/kube-system", "defaults.coracle.io/node-logs-"];
+    server.kubectl(&[&annotate[..], &["coracle.io/switches-migrated-"]].concat());
+    expect(&server, "scraper", refused);
+    server.restart_with(&flags);
+    let path = r"jsonpath={.metadata.annotations.defaults\.coracle\.io/node-logs}";
+    assert_eq!(server.kubectl(&["get", "namespace/kube-system", "-o", path]), "false");
+    expect(&server, "scraper", refused);
+    expect(&server, "operator", authorized);
+
+    server.kubectl(&annotate);
+    expect(&server, "scraper", authorized);
 }
 
 #[test]

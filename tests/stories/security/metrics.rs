@@ -67,8 +67,7 @@ fn metrics_ports_need_a_flag_a_token_and_a_role_and_serve_only_metrics() {
     wait_for("kubeproxy_sync_proxy_rules_duration_seconds_count", || anonymous(closed, 10249));
     wait_for("curl: (7)", || anonymous(open, 10249));
 
-    // From here on, it is a cluster that an earlier release has created.
-    kubectl("annotate namespace kube-system defaults.coracle.io/kubelet-port-".to_owned());
+    kubectl("annotate --overwrite namespace kube-system defaults.coracle.io/kubelet-port=false".to_owned());
     becomes(closed, "/metrics", "000");
     becomes(open, "/stats/summary", "404");
     wait_for("curl: (7)", || anonymous(0, 2381));
