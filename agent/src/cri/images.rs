@@ -269,17 +269,11 @@ impl RemoteImages {
         let pull_error = |why: String| ImageError::Pull { image: grant.digested(), why };
         let gateway = Gateway::open(grant).await;
         let gateway = gateway.map_err(|error| pull_error(format!("listen on loopback for the runtime: {error}")))?;
-        // The previous release would give an image without an entry to every pod.
-        let repository = Reference::parse(&gateway.reference)?.name;
-        let is_new = self.change_access(|access| access.insert(repository.clone(), Access::default()).is_none())?;
         // With the address, the runtime shows the password to no mirror.
-        let server_address = format!("http://{}", repository.split('/').next().unwrap_or_default());
+        let server_address = format!("http://{}", gateway.reference.split('/').next().unwrap_or_default());
         let auth = Some(wire::AuthConfig { server_address, ..auth(gateway.credentials.clone()) });
         let request = wire::PullImageRequest { image: named(&gateway.reference), auth };
         let pulled = gateway.serve_during(self.endpoint.call::<Text>("PullImage", &request, PULL_TIMEOUT)).await;
-        if pulled.is_err() && is_new {
-            self.change_access(|access| access.remove(&repository))?;
-        }
         pulled.map(drop).map_err(|error| pull_error(error.cause.to_string()))
     }
 
