@@ -44,7 +44,7 @@ pub enum ConnectError {
     Unproved(String),
     /// It has no key exchange.
     #[error(
-        "{0} does not accept a short token: it is an earlier version or not a Coracle server. Use the full token \
+        "{0} does not accept a short token: it may not be a Coracle server. Use the full token \
          (K10...) from DATA/server/token or DATA/server/agent-token of a server"
     )]
     NoExchange(String),
