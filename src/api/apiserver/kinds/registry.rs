@@ -165,13 +165,13 @@ pub fn version_rank(version: &str) -> (u8, u32, u32) {
         let (major, stage) = rest.split_at(digits);
         let major = major.parse().ok()?;
         Some(match stage {
-            "" => (3, major),
+            "" => (3, major, 0),
             _ if stage.starts_with("beta") => (2, major, stage[4..].parse().ok()?),
             _ if stage.starts_with("alpha") => (1, major, stage[5..].parse().ok()?),
             _ => return None,
         })
     };
-    parse().unwrap_or((0, 0))
+    parse().unwrap_or((0, 0, 0))
 }
 
 /// The registry: readers take a [`Snapshot`]. It has every definition and APIService that was stored before they asked.
