@@ -69,7 +69,7 @@ pub struct ClusterArgs {
     #[arg(long, env = "CORACLE_CLUSTER_DOMAIN", value_name = "DOMAIN")]
     pub cluster_domain: Option<String>,
     /// Time after which pods without state are replaced if no node reaches their machine: 15s or more, `never` or
-    /// `default` (default: the cluster's value, initially 15s; off in a cluster of an earlier release)
+    /// `default` (default: the cluster's value, initially 15s; off without the switch `failover`)
     #[arg(long, env = "CORACLE_FAILOVER_AFTER", value_name = "TIME", help_heading = "Controllers")]
     pub failover_after: Option<String>,
 }
