@@ -162,7 +162,7 @@ pub mod testing {
     use rcgen::{KeyPair, SigningKey};
     use serde_json::json;
 
-    use coracle_node::upgrade::Signed;
+    use super::Signed;
 
     /// The public key, and a release with this binary for one architecture.
     pub fn signed(version: &str, architecture: &str, content: &[u8]) -> (String, Signed) {
