@@ -31,6 +31,7 @@
 //! | [`routes`] | every route of Coracle's own, and who may call it |
 //! | [`server_hints`] | addresses of servers that the administrator has supplied |
 //! | [`room`] | whether a snapshot or a binary fits on its disk |
+//! | [`status`] | the parts of a server's status |
 //! | [`upgrade`] | releases, and the protocol by which servers upgrade a machine |
 #![forbid(unsafe_code)]
 
@@ -62,6 +63,7 @@ pub mod query;
 pub mod room;
 pub mod routes;
 pub mod server_hints;
+pub mod status;
 pub mod upgrade;
 
 pub use coracle_apimachinery::pem;

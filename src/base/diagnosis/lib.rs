@@ -16,6 +16,7 @@
 //! | `overview` | counts of what runs on each node and in each namespace |
 //! | `node_harm` | which findings of a node concern the applications on it |
 //! | `trace`, `url` | the chain from a route to its nodes; the route of a URL |
+//! | [`status`] | the response of a server to `coracle status` |
 #![forbid(unsafe_code)]
 
 mod allowance;
@@ -30,6 +31,7 @@ mod reference;
 mod report;
 mod rules;
 mod snapshot;
+pub mod status;
 #[cfg(test)]
 mod tests;
 mod trace;

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
+use coracle_common::status::certificates::{CertificateState, CertificateView};
 use coracle_node::lock::DataDirLock;
 use coracle_server::admin::certificates::stored;
 use coracle_server::admin::endpoints;
-use coracle_status::certificates::{CertificateState, CertificateView};
+use coracle_status::expiry::view_of_pem;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -109,7 +110,7 @@ fn lacks_handler(pid: i32, signal: i32) -> bool {
 /// The certificate of an agent that joined.
 pub fn of_agent(data_dir: &Path) -> Option<CertificateView> {
     let pem = std::fs::read(data_dir.join(AGENT_CERTIFICATE)).ok()?;
-    CertificateView::of_pem("node", &pem, SystemTime::now())
+    view_of_pem("node", &pem, SystemTime::now())
 }
 
 /// Prints certificates as a table.

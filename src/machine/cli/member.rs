@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand, ValueEnum};
+use coracle_common::status::members::MemberView;
 use coracle_raft::state_hash::{MemberHash, Outcome, Verdict};
 use coracle_server::admin::endpoints;
 use coracle_server::cluster::{Member, remembered};
 use coracle_server::divergence::ComparisonView;
-use coracle_status::member_health::MemberView;
 
 use super::client::{Client, Instance, Output, print_line, print_table};
 use super::member_recovery;

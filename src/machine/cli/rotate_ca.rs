@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use clap::Args;
-use coracle_auth::pki::rotation::{Phase, Progress};
+use coracle_common::status::rotation::{Follower, Kind, Phase, Progress, RotationView};
 use coracle_server::admin::endpoints;
 use coracle_server::rotation::Request;
-use coracle_status::rotation::{Follower, Kind, RotationView};
 
 use super::client::{Client, Instance, Output, age, print_line, print_table};
 use crate::configuration::is_agent;

@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use coracle_apimachinery::clock;
 use coracle_apimachinery::ordering::Order;
+use coracle_common::status::snapshots::Snapshot;
 use coracle_raft::SnapshotPosition;
 use jiff::Timestamp;
 
 use crate::Server;
-use crate::snapshots::{self, Snapshot};
+use crate::snapshots;
 
 /// The least number of older snapshots that a pause holds.
 const MIN_HELD: usize = 10;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use coracle_apimachinery::ordering::Order;
 use coracle_common::findings::Findings;
+use coracle_common::status::snapshots::Snapshot;
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -52,19 +52,6 @@ pub struct Task {
     pub resolv_conf: PathBuf,
     /// Where a failed snapshot is reported.
     pub findings: Findings,
-}
-
-/// A file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Snapshot {
-    /// `<prefix>-<server>-<seconds since 1970>`
-    pub name: String,
-    /// Where it is.
-    pub path: PathBuf,
-    /// Its length in bytes.
-    pub size: u64,
-    /// When it was made.
-    pub created: String,
 }
 
 /// Writes one now.

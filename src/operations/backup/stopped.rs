@@ -5,9 +5,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::{Context, anyhow};
+use coracle_common::status::snapshots::Snapshot;
 
 use crate::retention::{self, Author, Policy};
-use crate::snapshots::{self, Snapshot};
+use crate::snapshots;
 
 /// Writes a snapshot of everything in the server's log.
 ///

@@ -2,18 +2,21 @@
 
 use std::time::Duration;
 
-use coracle_auth::pki::rotation::Progress;
-use coracle_backup::offsite::record::OffsiteView;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
+use coracle_common::status::certificates::{CertificateState, CertificateView};
+use coracle_common::status::members::MemberHealth;
+use coracle_common::status::rotation::{Kind, Progress, RotationView};
+use coracle_common::status::snapshots::OffsiteView;
+use coracle_common::status::upgrade::PlanView;
+use coracle_diagnosis::status::ApiAddressView;
 use coracle_diagnosis::{Overview, Report};
-use coracle_upgrade::view::PlanView;
 
 use crate::Server;
-use crate::certificates::{CertificateState, CertificateView};
-use crate::member_health::{MemberHealth, Role};
+use crate::member_health::Role;
 use crate::network::Network;
-use crate::rotation::{Kind, RotationView};
-use crate::view::ApiAddressView;
+
+/// Affected objects that are shown for a dead server, as many as in a shortened report.
+const AFFECTED_MAX: usize = 20;
 
 /// So long before the end of the old keys those who have not followed are a problem.
 const LAST_CALL: jiff::SignedDuration = jiff::SignedDuration::from_hours(24);
@@ -127,6 +130,11 @@ pub fn of_certificate(certificate: CertificateView) -> Option<Finding> {
     Some(Finding::coded(code, what, "").with_severity(severity).with_command("coracle certificate rotate".to_owned()))
 }
 
+/// Limits the list of affected objects.
+pub fn shortened(finding: Finding) -> Finding {
+    Finding { affected: finding.affected.iter().take(AFFECTED_MAX).cloned().collect(), ..finding }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -134,11 +142,14 @@ mod tests {
     #[test]
     fn who_has_not_followed_is_a_problem_on_the_last_day() {
         let now = jiff::Timestamp::now();
-        let follower =
-            |name: &str, progress| crate::rotation::Follower { kind: Kind::Node, name: name.into(), progress };
+        let follower = |name: &str, progress| coracle_common::status::rotation::Follower {
+            kind: Kind::Node,
+            name: name.into(),
+            progress,
+        };
         let view = |hours| RotationView {
             generation: 1,
-            phase: Some(coracle_auth::pki::rotation::Phase::Issue),
+            phase: Some(coracle_common::status::rotation::Phase::Issue),
             started: Some(now),
             ends: Some(now + jiff::SignedDuration::from_hours(hours)),
             early: false,

@@ -6,12 +6,13 @@ use coracle_apimachinery::time::epoch;
 use coracle_common::endpoint::Endpoint;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_common::routes::Route;
+use coracle_common::status::members::MemberHealth;
 use coracle_storage::objects::Meta;
 use jiff::Timestamp;
 use serde::Deserialize;
 
 use crate::Server;
-use crate::member_health::{MemberHealth, clock_offset, date_of};
+use crate::member_health::{clock_offset, date_of};
 
 /// Seconds. Several periods of a node's lease, and within the leeway of tokens.
 const SKEW: i64 = 30;

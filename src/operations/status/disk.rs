@@ -5,35 +5,12 @@ use std::time::{Duration, Instant};
 
 use coracle_common::files::block_size;
 use coracle_common::findings::{Code, Finding, Severity};
-use serde::{Deserialize, Serialize};
+use coracle_common::status::disk::Disk;
 
 /// A sync that takes longer is worth a warning: every write waits for one.
 const SLOW_SYNC: Duration = Duration::from_millis(100);
 /// Less than this free is worth a warning.
 const LITTLE_SPACE: u64 = 1 << 30;
-
-/// The disk under the data folder.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Disk {
-    /// Bytes free.
-    pub free: u64,
-    /// Bytes in all.
-    pub size: u64,
-    /// How long one small durable write took, in microseconds; none when it failed.
-    pub sync_microseconds: Option<u64>,
-}
-
-/// One consumer of disk space.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct DiskUsage {
-    /// What it is.
-    pub name: String,
-    /// Bytes that it occupies.
-    pub used: u64,
-    /// What keeps it from growing, in words.
-    pub bound: String,
-}
 
 /// Bytes free and bytes in all. Blocks.
 pub fn space(data_dir: &Path) -> (u64, u64) {

@@ -8,13 +8,13 @@ use coracle_apimachinery::client::resource::NAMESPACES;
 use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
+use coracle_common::status::members::MemberHealth;
 use coracle_controllers::failover;
 pub use coracle_controllers::failover::outage::{Affected, Outage};
 use coracle_controllers::failover::outage::{Delays, Forecast};
 use http::StatusCode;
 
 use crate::Server;
-use crate::member_health::MemberHealth;
 
 /// One at a time, because each holds the scheduler's view of all pods.
 static FORECASTS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());

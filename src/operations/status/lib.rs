@@ -1,4 +1,4 @@
-//! The checks behind `coracle status` on a server, and the types of its response. They read the local store, so they need no leader.
+//! The checks behind `coracle status` on a server. They read the local store, so they need no leader.
 //! The server runs them, and adds the findings of its own parts (`server/admin/checks.rs`).
 //!
 //! # Layout
@@ -8,8 +8,7 @@
 //! | [`member_health`] | the servers and their majority |
 //! | [`member_latency`] | slow disks and links |
 //! | [`clocks`] | the clocks of agents |
-//! | [`certificates`] | the expiry of certificates |
-//! | [`rotation`] | who has followed a rotation of the keys |
+//! | [`expiry`] | the expiry of certificates |
 //! | [`disk`] | the disk of the data directory |
 //! | [`objects`] | nodes and applications, by the rules of [`coracle_diagnosis`] |
 //! | [`evidence`] | what nodes and servers have observed, for those rules |
@@ -21,15 +20,14 @@
 //! | [`network`] | the data path |
 //! | [`paths`] | which nodes reach each other directly or through the relay |
 //! | [`checks`] | the result of one round, which alerts and the metric share |
-//! | [`view`] | the response of `status` |
 #![forbid(unsafe_code)]
 
-pub mod certificates;
 mod charts;
 pub mod checks;
 pub mod clocks;
 pub mod disk;
 pub mod evidence;
+pub mod expiry;
 pub mod failover;
 mod fences;
 pub mod member_health;
@@ -37,10 +35,8 @@ pub mod member_latency;
 pub mod network;
 pub mod objects;
 pub mod paths;
-pub mod rotation;
 mod rounds;
 mod traefik;
-pub mod view;
 
 use std::net::IpAddr;
 

@@ -10,12 +10,12 @@ use coracle_common::endpoint::{CallError, Endpoint};
 use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_common::overlay::probes::{Failure, Target};
 use coracle_common::routes;
+use coracle_common::status::members::MemberHealth;
 use coracle_storage::objects::Objects;
 use rand::seq::SliceRandom;
 use serde::Deserialize;
 
 use crate::Server;
-use crate::member_health::MemberHealth;
 use crate::member_latency::SLOW;
 
 /// Nodes that send probes at once.

@@ -15,12 +15,12 @@ use coracle_common::overlay::paths::{Encryption, Obstacle, Path, PeerPath};
 use coracle_common::overlay::scope::{Scope, UnknownScope, is_local};
 use coracle_common::overlay::{OverlayBackend, VXLAN_PORT, WIREGUARD_PORT};
 use coracle_common::routes;
+use coracle_diagnosis::status::{PathKind, PathView, PathsView};
 use rand::seq::SliceRandom;
 use serde_json::Value;
 
 use crate::Server;
 use crate::network::{self, NODES_MAX, Node};
-use crate::view::{PathKind, PathView, PathsView};
 
 const PATHS: Endpoint<(), Report> = Endpoint::new(routes::NODE_PATHS).within(Duration::from_secs(5)).limit(2 << 20);
 /// Responses are untrusted, so a server's address in one has at most this many bytes.

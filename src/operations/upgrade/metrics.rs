@@ -1,10 +1,11 @@
 //! The state of the latest upgrade, as this server's store has it.
 
 use coracle_apimachinery::metrics::Text;
+use coracle_common::status::upgrade::Phase;
 use coracle_raft::Node;
 
 use crate::plan::Stored;
-use crate::view::{Phase, UpgradeView};
+use crate::view::UpgradeView;
 
 const PHASES: [(Option<Phase>, &str); 5] = [
     (None, "none"),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::Context;
 use bytes::Bytes;
 use coracle_apimachinery::status::Status;
+use coracle_common::status::upgrade::Failure;
 use coracle_common::upgrade::protocol::Attempt;
 use coracle_common::upgrade::release::Signed;
 use coracle_raft::Node;
@@ -82,15 +83,6 @@ pub struct Plan {
     /// How many trials each pending agent has lost to its link in this round.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub retries: BTreeMap<String, u32>,
-}
-
-/// A machine that stayed on its binary.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
-    /// Its name.
-    pub machine: String,
-    /// The cause.
-    pub reason: String,
 }
 
 /// Both records, read together so that a rollback and the rise of the cluster version exclude each other.

@@ -13,7 +13,6 @@ use super::machines::{Fault, Machine, Observed};
 use super::plan::{Direction, Plan};
 use super::preflight;
 use super::step::{self, Step};
-use super::view::PlanView;
 
 const OLD: &str = "0.1.0";
 const NEW: &str = "0.2.0";
@@ -182,7 +181,7 @@ fn a_failure_takes_back_only_what_this_plan_upgraded() {
     world.restart("s3");
     (world.plan.id, world.broken) = ("plan".to_owned(), "a2");
     assert_eq!(world.run(), "s2 s1 a1 a2 a1 s2 s1");
-    let view = PlanView::of(&world.plan, Timestamp::now());
+    let view = world.plan.view(Timestamp::now());
     assert_eq!(view.summary(), "rolled back from 0.2.0");
     assert!(view.is_open() && view.problems()[0].what.ends_with("failed on a2: exited"));
     world.roll_back();
@@ -229,7 +228,7 @@ fn an_offline_agent_catches_up_and_its_failure_concerns_only_itself() {
     world.unplug("a1");
     world.state("a2").node_ready = Some(false);
     assert_eq!(world.run(), "s1 a3");
-    let summary = PlanView::of(&world.plan, Timestamp::now()).summary();
+    let summary = world.plan.view(Timestamp::now()).summary();
     assert_eq!(summary, "upgraded to 0.2.0; these agents follow when they are back: a1, a2");
     (*world.find("a1"), *world.find("a2"), world.broken) = (machine("a1"), machine("a2"), "a1");
     assert_eq!(world.run(), "a1 a2");
@@ -237,7 +236,7 @@ fn an_offline_agent_catches_up_and_its_failure_concerns_only_itself() {
         (world.plan.direction, world.plan.failures.len(), world.plan.has_work()),
         (Direction::Upgrade, 1, false)
     );
-    assert_eq!(PlanView::of(&world.plan, Timestamp::now()).summary(), "upgraded to 0.2.0");
+    assert_eq!(world.plan.view(Timestamp::now()).summary(), "upgraded to 0.2.0");
 }
 
 #[test]

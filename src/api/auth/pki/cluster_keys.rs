@@ -1,11 +1,12 @@
 //! Everything secret that the servers of a cluster share.
 
 use super::revocations::Revocations;
-use super::rotation::{Phase, Rotation};
+use super::rotation::Rotation;
 use super::user_tokens::UserTokens;
 use super::{Authority, DataKeys, PkiError};
 use crate::jwt::SigningKey;
 use coracle_common::join::CaHash;
+use coracle_common::status::rotation::Phase;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};

@@ -1,9 +1,9 @@
 //! The sealed record of the cluster's keys in the replicated store, outside of anything the API can address, and its copy under
 //! the data dir: a server needs its keys to talk to the others, before it knows what they have agreed on.
 
-use super::rotation::Phase;
 use super::{ClusterKey, ClusterKeys, JoinSecrets, PkiError, files};
 use bytes::Bytes;
+use coracle_common::status::rotation::Phase;
 use coracle_store::{Compare, Op, Store, Txn};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;

@@ -16,6 +16,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use coracle_apimachinery::clock;
 use coracle_common::join::CaHash;
 use coracle_common::join::rejoin::MAX_SUCCESSION;
+use coracle_common::status::rotation::{Phase, Progress};
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, SystemTime};
@@ -25,18 +26,6 @@ const FORMER: usize = 16;
 
 /// So long after their time the old authorities wait for a server or node that is there and has not followed yet.
 const GRACE: SignedDuration = SignedDuration::from_mins(10);
-
-/// How far a rotation is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum Phase {
-    /// The servers get the new sealing key.
-    Seal,
-    /// The new authorities are there and trusted, but sign nothing yet.
-    Trust,
-    /// The new authorities sign; the old ones are still trusted.
-    Issue,
-}
 
 /// A rotation that is under way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,18 +55,6 @@ impl Rotation {
         }
         is_late
     }
-}
-
-/// How far one server or node has followed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum Progress {
-    /// As far as the rotation is.
-    Followed,
-    /// It answers, but is not there yet.
-    Behind,
-    /// It does not answer.
-    Away,
 }
 
 /// What the leader sees.

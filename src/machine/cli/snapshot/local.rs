@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use coracle_backup::snapshots::{self, Snapshot};
+use coracle_backup::snapshots;
+use coracle_common::status::snapshots::Snapshot;
 use coracle_server::recovery::memo::{Memo, SnapshotSettings};
 
 use super::Invocation;

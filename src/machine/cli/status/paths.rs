@@ -1,8 +1,8 @@
 //! The table of the paths between nodes.
 
 use coracle_common::overlay::paths::Encryption;
-use coracle_status::member_health::MemberHealth;
-use coracle_status::view::{PathKind, PathView, PathsView};
+use coracle_common::status::members::MemberHealth;
+use coracle_diagnosis::status::{PathKind, PathView, PathsView};
 
 use super::Detail;
 use super::overview::{print_end, select};

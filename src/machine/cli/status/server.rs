@@ -5,10 +5,10 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use coracle_common::endpoint::Endpoint;
+use coracle_common::status::members::{Health, MemberHealth};
+use coracle_diagnosis::status::{OVERVIEW, StatusView};
 use coracle_node::lock::DataDirLock;
 use coracle_server::admin::endpoints;
-use coracle_status::member_health::{Health, MemberHealth};
-use coracle_status::view::{OVERVIEW, StatusView};
 
 use super::verdict::Verdict;
 use super::{Detail, StatusArgs, basis, overview, paths};

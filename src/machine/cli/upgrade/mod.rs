@@ -17,6 +17,7 @@ use anyhow::{Context, bail, ensure};
 use clap::{ArgGroup, Args};
 use coracle_apimachinery::release::stamp;
 use coracle_common::endpoint::Endpoint;
+use coracle_common::status::upgrade::{Phase, PlanView};
 use coracle_common::upgrade::release::Manifest;
 use coracle_node::upgrade::binaries::{Binaries, copy_verified};
 use coracle_node::upgrade::is_restarting;
@@ -24,7 +25,7 @@ use coracle_upgrade::cluster_version::ROLLBACK_WINDOW;
 use coracle_upgrade::commands::{self, Proposal};
 use coracle_upgrade::machines::Transfer;
 use coracle_upgrade::preflight::Preflight;
-use coracle_upgrade::view::{MachineView, Phase, PlanView, UpgradeView};
+use coracle_upgrade::view::{MachineView, UpgradeView};
 use http::StatusCode;
 use serde::de::DeserializeOwned;
 

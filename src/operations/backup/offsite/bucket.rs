@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::partial_file::PartialFile;
+use coracle_common::status::snapshots::Snapshot;
 use coracle_http::connect::Connector;
 use coracle_http::pool::{HttpClient, PoolOptions};
 use jiff::Timestamp;
@@ -21,7 +22,6 @@ use super::http::Transport;
 use super::name::CopyName;
 use super::signer::Signer;
 use super::target::Target;
-use crate::snapshots::Snapshot;
 
 /// The smallest part that S3 accepts.
 pub(super) const PART: u64 = 5 << 20;

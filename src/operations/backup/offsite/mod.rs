@@ -44,6 +44,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use coracle_auth::pki::{ClusterKey, record as key_record};
+use coracle_common::status::snapshots::Snapshot;
 use jiff::Timestamp;
 
 use self::bucket::Bucket;
@@ -53,7 +54,7 @@ use self::options::{Key, Options};
 use self::target::Target;
 use crate::Server;
 use crate::retention::{EXTRA_FORMER, Policy};
-use crate::snapshots::{self, Snapshot};
+use crate::snapshots;
 
 pub use self::name::is_sealed_name;
 

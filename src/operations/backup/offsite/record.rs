@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::schedule::Schedule;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
+use coracle_common::status::snapshots::{OffsiteView, Snapshot};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
@@ -12,7 +13,6 @@ use serde::{Deserialize, Serialize};
 
 use super::name::CopyName;
 use super::options::Options;
-use crate::snapshots::Snapshot;
 use crate::{Server, metrics};
 
 /// How long after its scheduled time a copy may arrive, unless the next one is scheduled earlier.
@@ -36,22 +36,6 @@ pub(super) struct Record {
     pub(super) surplus: Vec<String>,
     /// Deficiencies of the configuration.
     pub(super) warnings: Vec<Finding>,
-}
-
-/// The off-site copies of one server.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct OffsiteView {
-    /// Name of the server.
-    pub server: String,
-    /// Its last complete upload.
-    pub last_good: Option<Snapshot>,
-    /// The age of that snapshot.
-    pub age_seconds: Option<i64>,
-    /// Whether a scheduled copy is overdue.
-    pub stale: bool,
-    /// What is wrong.
-    pub problems: Vec<Finding>,
 }
 
 /// `DATA/server/offsite.json`.

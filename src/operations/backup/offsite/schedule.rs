@@ -7,6 +7,7 @@ use std::time::Duration;
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::clock;
 use coracle_common::findings::{Code, Finding};
+use coracle_common::status::snapshots::Snapshot;
 use jiff::Timestamp;
 use tokio::sync::watch;
 
@@ -15,7 +16,7 @@ use super::source::Staging;
 use super::{Offsite, catalog, record};
 use crate::Server;
 use crate::retention::{self, Policy};
-use crate::snapshots::{self, Snapshot, Task};
+use crate::snapshots::{self, Task};
 
 /// After a failed upload; the first delay also lets a server that has just started catch up with its cluster.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(3600));

@@ -7,7 +7,8 @@ use std::time::{Duration, SystemTime};
 use coracle_apimachinery::clock;
 use coracle_apimachinery::error_chain::explain;
 use coracle_auth::pki::{PkiError, files};
-use coracle_status::certificates::CertificateView;
+use coracle_common::status::certificates::CertificateView;
+use coracle_status::expiry::view_of_pem;
 
 use super::Admin;
 use crate::admin_kubeconfig;
@@ -28,7 +29,7 @@ pub fn list(admin: &Admin) -> Vec<CertificateView> {
     all.extend(admin.cluster.peers.not_after().map(|end| CertificateView::new("to other servers", end, now)));
     for (path, _) in kubeconfigs(admin) {
         let name = format!("administrator in {}", path.display());
-        all.extend(kubeconfig_certificate(&path).and_then(|pem| CertificateView::of_pem(&name, &pem, now)));
+        all.extend(kubeconfig_certificate(&path).and_then(|pem| view_of_pem(&name, &pem, now)));
     }
     all
 }
@@ -39,11 +40,7 @@ pub fn stored(data_dir: &std::path::Path) -> Vec<CertificateView> {
     let authorities = ["server", "client", "request-header"]
         .map(|name| (format!("{name} CA"), std::fs::read(data_dir.join(format!("server/tls/{name}-ca.crt"))).ok()));
     let admin = (format!("administrator in {}", kubeconfig.display()), kubeconfig_certificate(&kubeconfig));
-    authorities
-        .into_iter()
-        .chain([admin])
-        .filter_map(|(name, pem)| CertificateView::of_pem(&name, &pem?, now))
-        .collect()
+    authorities.into_iter().chain([admin]).filter_map(|(name, pem)| view_of_pem(&name, &pem?, now)).collect()
 }
 
 /// PEM of the client certificate in a kubeconfig of ours.

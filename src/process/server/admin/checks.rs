@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::clock;
 use coracle_common::findings::{Code, Finding};
+use coracle_common::status::upgrade::PlanView;
 use coracle_diagnosis::{Report, Unchecked};
 use coracle_status::checks::{
     Checks, defer_to_dispute, merge_dead_machines, of_certificate, of_charts, of_rotation, on_node, store_unreadable,
@@ -15,7 +16,7 @@ use coracle_status::disk::{of_space, space};
 use coracle_status::network::{self, Network, Probes};
 use coracle_status::{clocks, member_health, objects};
 use coracle_upgrade::plan::Stored;
-use coracle_upgrade::view::{PlanView, UpgradeView};
+use coracle_upgrade::view::UpgradeView;
 
 use super::{Admin, certificates, member_probes};
 use crate::api_address;

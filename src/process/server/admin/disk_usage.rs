@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
+use coracle_common::status::disk::DiskUsage;
 use coracle_runtime::cri::FilesystemUsage;
 use coracle_runtime::stats::measure;
-use coracle_status::disk::DiskUsage;
 
 use crate::settings::Settings;
 

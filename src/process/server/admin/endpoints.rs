@@ -1,15 +1,15 @@
 //! What each route of the command line takes and returns. Those of upgrades are in [`coracle_upgrade::commands`].
 
 use coracle_alerts::Tested;
-use coracle_backup::snapshots::Snapshot;
 use coracle_common::endpoint::Endpoint;
 use coracle_common::findings::Finding;
 use coracle_common::routes;
-use coracle_status::certificates::CertificateView;
+use coracle_common::status::certificates::CertificateView;
+use coracle_common::status::members::MemberView;
+use coracle_common::status::rotation::RotationView;
+use coracle_common::status::snapshots::Snapshot;
+use coracle_diagnosis::status::StatusView;
 use coracle_status::failover::Outage;
-use coracle_status::member_health::MemberView;
-use coracle_status::rotation::RotationView;
-use coracle_status::view::StatusView;
 use serde::{Deserialize, Serialize};
 
 use super::SnapshotRequest;

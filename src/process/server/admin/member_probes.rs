@@ -6,10 +6,9 @@ use coracle_apimachinery::status::Status;
 use coracle_common::endpoint::Endpoint;
 use coracle_common::findings::Finding;
 use coracle_common::routes::Route;
+use coracle_common::status::members::{Health, MemberHealth, MemberView};
 use coracle_raft::MembershipStatus;
-use coracle_status::member_health::{
-    Health, MemberHealth, MemberView, Role, clock_offset, date_of, no_leader, removed,
-};
+use coracle_status::member_health::{Role, clock_offset, date_of, no_leader, removed};
 use http::StatusCode;
 use jiff::Timestamp;
 

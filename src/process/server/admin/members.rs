@@ -1,8 +1,8 @@
 //! Who is in the cluster.
 
 use coracle_apimachinery::status::Status;
+use coracle_common::status::members::MemberView;
 use coracle_raft::id_text::{from_text, to_text};
-use coracle_status::member_health::MemberView;
 use http::StatusCode;
 
 use crate::cluster::Cluster;

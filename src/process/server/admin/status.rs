@@ -3,12 +3,14 @@
 use coracle_apimachinery::clock;
 use coracle_common::findings::Finding;
 use coracle_common::query::Query;
+use coracle_common::status::disk::Disk;
+use coracle_diagnosis::status::{OVERVIEW, StatusView};
 use coracle_diagnosis::{Totals, Unchecked};
+use coracle_status::checks::shortened;
 use coracle_status::checks::{Checks, on_node};
-use coracle_status::disk::{Disk, measure_disk, of_sync};
+use coracle_status::disk::{measure_disk, of_sync};
 use coracle_status::member_health::Role;
 use coracle_status::network::Probes;
-use coracle_status::view::{OVERVIEW, StatusView, shortened};
 use coracle_status::{member_latency, paths};
 use coracle_storage::objects::Objects;
 use coracle_system_controllers::manifests;

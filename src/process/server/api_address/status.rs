@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
+use coracle_diagnosis::status::ApiAddressView;
 use coracle_network::announce::floating::{FloatingAddress, Report};
 use coracle_raft::MemberState;
-use coracle_status::view::ApiAddressView;
 use futures::future::join_all;
 
 use super::{ApiAddresses, peer};

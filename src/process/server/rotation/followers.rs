@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_auth::node_claims;
-use coracle_auth::pki::rotation::{Phase, Progress};
 use coracle_auth::pki::{ClusterKeys, PkiError, record};
 use coracle_common::endpoint::Endpoint;
 use coracle_common::routes;
-use coracle_status::rotation::{Follower, Kind, RotationView};
+use coracle_common::status::rotation::{Follower, Kind, Phase, Progress, RotationView};
 use coracle_storage::objects::Objects;
 use futures::StreamExt;
 

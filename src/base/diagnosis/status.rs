@@ -4,17 +4,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use coracle_common::findings::{Finding, Reference};
-use coracle_diagnosis::{Overview, Totals, Unchecked};
-use coracle_upgrade::view::PlanView;
+use coracle_common::status::certificates::CertificateView;
+use coracle_common::status::disk::{Disk, DiskUsage};
+use coracle_common::status::members::MemberHealth;
+use coracle_common::status::rotation::RotationView;
+use coracle_common::status::upgrade::PlanView;
 use serde::{Deserialize, Serialize};
 
-use crate::certificates::CertificateView;
-use crate::disk::{Disk, DiskUsage};
-use crate::member_health::MemberHealth;
-use crate::rotation::RotationView;
-
-/// Affected objects that are shown for a dead server, as many as in a shortened report.
-const AFFECTED_MAX: usize = 20;
+use crate::{Overview, Totals, Unchecked};
 
 /// The query parameter that requests [`StatusView::overview`].
 pub const OVERVIEW: &str = "overview";
@@ -57,7 +54,7 @@ pub struct StatusView {
     pub rotation: Option<RotationView>,
     /// The copies in S3, for each reachable server that uploads.
     #[serde(default)]
-    pub offsite: Vec<coracle_backup::offsite::record::OffsiteView>,
+    pub offsite: Vec<coracle_common::status::snapshots::OffsiteView>,
     /// The latest upgrade, while it is under way or has left something to do.
     #[serde(default)]
     pub upgrade: Option<PlanView>,
@@ -137,9 +134,4 @@ pub struct ApiAddressView {
     pub used_by: Option<String>,
     /// The servers that cannot announce it, each with the reason.
     pub ineligible: BTreeMap<String, String>,
-}
-
-/// Limits the list of affected objects.
-pub fn shortened(finding: Finding) -> Finding {
-    Finding { affected: finding.affected.iter().take(AFFECTED_MAX).cloned().collect(), ..finding }
 }

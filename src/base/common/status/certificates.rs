@@ -2,9 +2,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use coracle_auth::pki::authority;
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 
 /// Less than this left is worth a warning; everything of ours is renewed long before.
@@ -64,12 +61,6 @@ impl CertificateView {
         let expires = expires.and_then(|at| jiff::Timestamp::from_second(at.as_second()).ok());
         let expires = expires.map(|at| at.to_string()).unwrap_or_default();
         CertificateView { name: name.to_owned(), expires, seconds_left, state }
-    }
-
-    /// Of the first certificate in a PEM text.
-    pub fn of_pem(name: &str, pem: &[u8], now: SystemTime) -> Option<CertificateView> {
-        let der = CertificateDer::from_pem_slice(pem).ok()?;
-        Some(CertificateView::new(name, authority::validity(&der)?.1, now))
     }
 }
 

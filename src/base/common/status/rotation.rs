@@ -1,8 +1,31 @@
 //! The part of `coracle status` about the replacement of the cluster's keys.
 
-use coracle_auth::pki::rotation::{Phase, Progress};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+
+/// How far a rotation is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Phase {
+    /// The servers get the new sealing key.
+    Seal,
+    /// The new authorities are there and trusted, but sign nothing yet.
+    Trust,
+    /// The new authorities sign; the old ones are still trusted.
+    Issue,
+}
+
+/// How far one server or node has followed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Progress {
+    /// As far as the rotation is.
+    Followed,
+    /// It answers, but is not there yet.
+    Behind,
+    /// It does not answer.
+    Away,
+}
 
 /// What follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
