@@ -10,6 +10,6 @@ directory    the files of a release, in the order in which they are made
 signing      deterministic signatures
 archives     reproducible tar, gzip and xz
 components   what a binary contains; `sbom` and `notices` describe it
-packages     deb, rpm and apk, from `services` and `scripts.sh`
+packages     deb, rpm and apk, from the installer's templates and `scripts.sh`
 image        the OCI image
 """

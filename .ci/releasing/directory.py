@@ -21,7 +21,6 @@ def installer(release: Release, programs: dict[str, bytes]) -> bytes:
         "RELEASE_URL": release.url,
         "RELEASE_SUMS": "\n".join(f"{sha256(program)} {name}" for name, program in programs.items()),
         "PUBLIC_KEY": release.key.public.strip(),
-        "EXAMPLE": (CHECKOUT / "examples/web.yaml").read_text(),
     }
     for name, value in values.items():
         if text.count(f"\n{name}=\n") != 1:

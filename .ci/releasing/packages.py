@@ -1,10 +1,11 @@
 """deb, rpm and apk packages, written by nfpm."""
 import json
 import os
+import re
 from pathlib import Path
 
 from .binary import Build
-from .release import DESCRIPTION, HERE, Release, run
+from .release import CHECKOUT, DESCRIPTION, HERE, Release, run
 
 FORMATS = ("deb", "rpm", "apk")
 # The calls of scripts.sh for each of nfpm's hooks. The formats tell an upgrade from a removal in different ways.
@@ -31,6 +32,22 @@ def owned_files(build: Build, kind: str, licences: dict[str, bytes]) -> dict[str
     return files | {f"usr/share/doc/coracle/{name}": (text, 0o644) for name, text in licences.items()}
 
 
+def service_file(template: str, role: str, name: str) -> bytes:
+    """Fills in a template of `coracle install`. Without arguments, stop-pods finds the data directory in the configuration."""
+    values = {
+        "SERVICE": name,
+        "BINARY": "/usr/bin/coracle",
+        "ARGUMENTS": f"'{role} '" if template == "openrc" else f"{role} ",
+        "STOP_ARGUMENTS": "",
+        "DATA_DIR": "/var/lib/coracle",
+        "RESTART_MARKER": "/var/lib/coracle/restarting",
+        "ENVIRONMENT_FILE": f"/etc/systemd/system/{name}.service.env",
+        "LOG": f"/var/log/{name}.log",
+    }
+    text = (CHECKOUT / "src/machine/cli/install/templates" / template).read_text()
+    return re.sub(r"@(\w+)@", lambda match: values[match[1]], text).encode()
+
+
 def services(kind: str) -> dict[str, tuple[bytes, int]]:
     files = {}
     for role, name in (("server", "coracle"), ("agent", "coracle-agent")):
@@ -39,7 +56,7 @@ def services(kind: str) -> dict[str, tuple[bytes, int]]:
         else:
             paths = {"unit": f"usr/lib/systemd/system/{name}.service", "pods_unit": f"usr/lib/systemd/system/{name}-pods.service"}
         for text, path in paths.items():
-            files[path] = run(HERE / "services", text, role, name), 0o755 if text == "openrc" else 0o644
+            files[path] = service_file(text, role, name), 0o755 if text == "openrc" else 0o644
     return files
 
 

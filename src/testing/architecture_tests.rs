@@ -230,7 +230,6 @@ fn only_coracle_itself_inherits_the_whole_environment() {
     let expected = [
         "src/base/common/child.rs",
         "src/init.rs",
-        "src/machine/cli/install.rs",
         "src/process/node/process.rs",
         "src/process/node/restart.rs",
         "src/process/node/upgrade/guard.rs",

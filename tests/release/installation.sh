@@ -71,7 +71,13 @@ tampered_downloads_install_nothing() {
 publish_other_version() { # version
 	local program=$dir/www/v$1/coracle-linux-amd64
 	mkdir "$dir/www/v$1"
-	printf '#!/bin/sh\n[ "$1" != version ] || echo %s\n' "'{\"version\": \"$1\"}'" | tee "$program" >"$dir/www/v$1/kubectl-linux-amd64"
+	tee "$program" >"$dir/www/v$1/kubectl-linux-amd64" <<-SCRIPT
+	#!/bin/sh
+	[ "\$1" != version ] || echo '{"version": "$1"}'
+	[ "\$*" = install ] || exit 0
+	[ -z "\$INSTALL_CORACLE_KUBECTL" ] || install -D "\$INSTALL_CORACLE_KUBECTL" "\$CORACLE_DATA_DIR/bin/kubectl"
+	[ "\$0" = "\$INSTALL_CORACLE_BIN_DIR/coracle" ] || mv "\$0" "\$INSTALL_CORACLE_BIN_DIR/coracle"
+	SCRIPT
 	sha256sum "$program" >"$program.sha256"
 	openssl dgst -sha256 -sign "$dir/release.key" -out "$program.sig" "$program"
 }

@@ -10,6 +10,12 @@ use crate::harness::{Background, Host, binary, output};
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/install.sh");
 const ARCH: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 
+/// For stories about the download: a program of version 0.2.0 that installs itself, and nothing else.
+pub const STAND_IN: &[u8] = br#"#!/bin/sh
+[ "$1" != version ] || echo '{"version": "0.2.0"}'
+[ "$*" != install ] || cp "$0" "$INSTALL_CORACLE_BIN_DIR/coracle"
+"#;
+
 /// A machine without Coracle, and a web server beyond it that has a release.
 pub struct Machine {
     pub host: Host,
@@ -47,7 +53,7 @@ impl Machine {
         self.publish_file(&bytes);
     }
 
-    /// Puts a release on the web server that is installed but never run.
+    /// Puts a release with this program on the web server.
     pub fn publish_file(&self, bytes: &[u8]) {
         let file = self.path("www").join(format!("coracle-linux-{ARCH}"));
         std::fs::write(&file, bytes).unwrap();
@@ -83,7 +89,7 @@ impl Machine {
     }
 
     pub fn installed(&self) -> bool {
-        self.path("bin/coracle").exists() || self.path("bin/coracle.new").exists()
+        self.path("bin").read_dir().is_ok_and(|mut entries| entries.next().is_some())
     }
 }
 
@@ -174,11 +180,20 @@ fn what_cannot_work_is_said_before_anything_is_installed() {
     assert!(alone.contains("an agent needs a server to join"), "{alone}");
     let unknown = machine.install(&["dash"], &[], &["sever"]).unwrap_err();
     assert!(unknown.contains("unknown command sever"), "{unknown}");
-    let quickstart = machine.install(&["dash"], &[], &["--quickstart"]).unwrap_err();
-    assert!(quickstart.contains("run it in a checkout"), "{quickstart}");
+    let quickstart = machine.install(&["dash"], &[], &["agent", "--quickstart"]).unwrap_err();
+    assert!(quickstart.contains("works only for a server"), "{quickstart}");
     let elsewhere = [("INSTALL_CORACLE_SKIP_DOWNLOAD", "true")];
     let nothing = machine.install(&["dash"], &elsewhere, &[]).unwrap_err();
     assert!(nothing.contains("there is no"), "{nothing}");
+    assert!(!machine.installed());
+}
+
+#[test]
+fn a_binary_that_cannot_install_itself_is_refused() {
+    let machine = Machine::new();
+    machine.publish_file(b"#!/bin/sh\nexit 2\n");
+    let error = machine.install(&["dash"], &[], &[]).unwrap_err();
+    assert!(error.contains("use the install.sh of its own release"), "{error}");
     assert!(!machine.installed());
 }
 
@@ -206,7 +221,7 @@ pub const SYSTEMD: [&str; 6] = [
 fn beside_a_k3s_that_runs_or_starts_only_the_binary_is_installed() {
     for (name, state) in [("k3s", "active"), ("k3s-agent", "activating"), ("k3s-node", "active")] {
         let machine = Machine::new();
-        machine.publish_file(b"#!/bin/true\n");
+        machine.publish("1");
         std::fs::create_dir(machine.path("systemd")).unwrap();
         std::fs::write(machine.path(&format!("systemd/{name}.service")), "").unwrap();
         let systemctl = machine.path("systemctl");
@@ -224,7 +239,7 @@ fn beside_a_k3s_that_runs_or_starts_only_the_binary_is_installed() {
 #[test]
 fn a_token_is_in_a_file_of_root_and_nowhere_else() {
     let machine = Machine::new();
-    machine.publish_file(b"#!/bin/true\n");
+    machine.publish("1");
     let secret = "K10abc::server:secret";
     let settings = |token| {
         [
@@ -298,7 +313,7 @@ fn an_agent_that_was_installed_with_the_server_token_does_not_keep_it() {
 #[test]
 fn only_the_pinned_and_signed_release_is_installed() {
     let machine = Machine::new();
-    machine.publish_file(b"#!/bin/true\n");
+    machine.publish_file(STAND_IN);
     let openssl =
         |args: &[&str]| crate::harness::run(Command::new("openssl").args(args).current_dir(machine.dir.path()));
     for name in ["release", "other"] {
@@ -347,12 +362,12 @@ fn a_packed_release_is_unpacked_and_verified() {
         let machine = Machine::new();
         let install = || machine.install(&["dash"], &[("INSTALL_CORACLE_SKIP_START", "true")], &[]);
         let file = machine.path("www").join(format!("coracle-linux-{ARCH}"));
-        machine.publish_file(b"#!/bin/sh\n");
+        machine.publish_file(STAND_IN);
         std::fs::write(file.with_extension(extension), "damaged").unwrap();
         assert!(install().unwrap_err().contains("nothing was installed") && !machine.installed());
 
         crate::harness::run(Command::new(packer).arg("-f").arg(&file));
         install().unwrap();
-        assert_eq!(std::fs::read(machine.path("bin/coracle")).unwrap(), b"#!/bin/sh\n");
+        assert_eq!(std::fs::read(machine.path("bin/coracle")).unwrap(), STAND_IN);
     }
 }

@@ -79,7 +79,7 @@ fn a_node_that_cannot_start_is_not_ready_with_the_cause_until_it_is_gone() {
 #[test]
 fn with_a_read_only_usr_the_binary_goes_to_opt() {
     let machine = Machine::new();
-    machine.publish_file(b"#!/bin/true\n");
+    machine.publish("1");
     let shell = between("mount -t tmpfs -o ro t /usr/local/bin; mount -t tmpfs t /opt", "test -x /opt/bin/coracle");
     let settings = |folder| [("INSTALL_CORACLE_SKIP_START", "true"), ("INSTALL_CORACLE_BIN_DIR", folder)];
     let output = install(&machine, &shell, &settings(""), &[]).unwrap();
@@ -93,7 +93,7 @@ const SERVICE_ONLY: [(&str, &str); 2] = [("INSTALL_CORACLE_SKIP_SYSTEMD", ""), (
 #[test]
 fn a_unit_holds_no_agent_token_and_arguments_stay_text() {
     let machine = Machine::new();
-    machine.publish_file(b"#!/bin/true\n");
+    machine.publish("1");
     let shell = [&SYSTEMD[..], &["dash"]].concat();
     let unit = |name: &str| std::fs::read_to_string(machine.path("systemd").join(name)).unwrap();
     for token in [&["--agent-token", "secret"][..], &["--agent-token=secret"]] {
@@ -114,7 +114,7 @@ fn a_unit_holds_no_agent_token_and_arguments_stay_text() {
 #[test]
 fn the_command_variable_is_split_at_blanks_and_line_breaks_outside_of_quotes() {
     let machine = Machine::new();
-    machine.publish_file(b"#!/bin/true\n");
+    machine.publish("1");
     let install = |shell: &[&str], text| {
         machine.install(
             &[&SYSTEMD[..], shell].concat(),
@@ -123,9 +123,9 @@ fn the_command_variable_is_split_at_blanks_and_line_breaks_outside_of_quotes() {
         )
     };
     for shell in [&["dash"][..], &["busybox", "sh"]] {
-        install(shell, "server \\\n  --a='b=c<1 *'\r\n--d \"e_'f\" `g`\n").unwrap();
+        install(shell, "server \\\n  --a='b=c<1 *'\r\n--dd \"e_'f\" `g`\n").unwrap();
         let unit = std::fs::read_to_string(machine.path("systemd/coracle.service")).unwrap();
-        assert!(unit.contains(r"coracle server '--a=b=c<1 *' '--d' 'e_'\''f' '`g`' "), "{unit}");
+        assert!(unit.contains(r"coracle server '--a=b=c<1 *' '--dd' 'e_'\''f' '`g`' "), "{unit}");
         assert!(install(shell, "server 'a").unwrap_err().contains("is not closed"));
     }
 }
@@ -133,7 +133,7 @@ fn the_command_variable_is_split_at_blanks_and_line_breaks_outside_of_quotes() {
 #[test]
 fn openrc_gets_a_service_with_the_same_arguments_and_environment() {
     let machine = Machine::new();
-    machine.publish_file(b"#!/bin/true\n");
+    machine.publish("1");
     let before = "mount -t tmpfs t /run; mkdir /run/openrc /run/bin /run/u /run/w; PATH=/run/bin:$PATH
         mount -t overlay -o lowerdir=/etc,upperdir=/run/u,workdir=/run/w overlay /etc
         printf '#!/bin/sh\\necho \"$@\" >>/run/calls\\n' >/run/bin/rc-update; chmod +x /run/bin/rc-update
@@ -149,7 +149,7 @@ fn openrc_gets_a_service_with_the_same_arguments_and_environment() {
 #[test]
 fn the_installer_keeps_earlier_settings_until_they_are_replaced_or_unset() {
     let machine = Machine::new();
-    machine.publish_file(b"#!/bin/true\n");
+    machine.publish("1");
     let install = |settings: &[(&str, &str)], args: &[&str]| {
         let shell = [&SYSTEMD[..], &["dash"]].concat();
         machine.install(&shell, &[&SERVICE_ONLY[..], settings].concat(), args).unwrap();
@@ -180,21 +180,20 @@ fn the_installer_keeps_earlier_settings_until_they_are_replaced_or_unset() {
 #[test]
 fn without_a_service_manager_the_installer_finds_the_earlier_data_directory() {
     let machine = Machine::new();
-    // It prints its flags as `show-config` does.
-    machine.publish_file(b"#!/bin/sh\nfor word; do echo \"${word#--}\"; done\n");
+    machine.publish("1");
     // A run that lost the directory must not write into the host's.
     let shell = between("mount -t tmpfs t /var/lib; unset CORACLE_DATA_DIR", ":");
     let data_dir = format!("--data-dir={}", machine.path("data").display());
-    install(&machine, &shell, &[], &[&data_dir, "--audit"]).unwrap();
+    install(&machine, &shell, &[], &[&data_dir, "--disable-agent"]).unwrap();
     install(&machine, &shell, &[], &["--tls-san=a"]).unwrap();
     let start = std::fs::read_to_string(machine.path("data/server/start")).unwrap();
-    assert!(start.starts_with(&format!("'{data_dir}' '--audit' '--tls-san=a' \n")), "{start}");
+    assert!(start.starts_with(&format!("'{data_dir}' '--disable-agent' '--tls-san=a' \n")), "{start}");
 }
 
 #[test]
 fn a_second_installation_needs_no_token_but_a_command_that_it_understands() {
     let machine = Machine::new();
-    machine.publish_file(b"#!/bin/true\n");
+    machine.publish("1");
     let install = |settings: &[(&str, &str)], args: &[&str]| {
         let shell = [&SYSTEMD[..], &["dash"]].concat();
         machine.install(&shell, &[&SERVICE_ONLY[..], settings].concat(), args)

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::assert_eventually;
 use crate::harness::{Server, binary, run};
-use crate::install::{Machine, SYSTEMD};
+use crate::install::{Machine, STAND_IN, SYSTEMD};
 use crate::web;
 
 /// Runs a script on a machine that has the deb package and nothing else of Coracle; returns what it prints.
@@ -173,7 +173,7 @@ fn the_installer_refuses_to_build_on_armv7() {
 #[test]
 fn s3_credentials_reach_the_service_in_a_file_of_root() {
     let machine = Machine::new();
-    machine.publish_file(b"#!/bin/true\n");
+    machine.publish("1");
     let settings = [
         ("INSTALL_CORACLE_SKIP_SYSTEMD", ""),
         ("INSTALL_CORACLE_SKIP_START", "true"),
@@ -221,7 +221,7 @@ fn the_installer_chooses_the_binary_for_the_processor() {
 #[test]
 fn the_installer_installs_only_the_requested_version() {
     let machine = Machine::new();
-    machine.publish_file(b"#!/bin/sh\n[ \"$1\" != version ] || echo '{\"version\": \"0.2.0\"}'\n");
+    machine.publish_file(STAND_IN);
     for name in ["v0.2.0", "v0.3.0"] {
         std::os::unix::fs::symlink("www", machine.path(name)).unwrap();
     }

@@ -11,7 +11,7 @@ use super::status::verdict::Verdict;
 use crate::configuration::is_agent;
 
 /// Exit code while the node has a blocking finding.
-const BLOCKED: u8 = 3;
+pub(super) const BLOCKED: u8 = 3;
 
 /// Exits with 0 when the API is ready and the node, if there is one, is Ready. Prints the machine's findings.
 pub fn run(instance: &Instance) -> anyhow::Result<ExitCode> {

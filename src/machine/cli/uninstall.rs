@@ -38,16 +38,16 @@ use crate::configuration::flags::standard_dirs;
 use crate::configuration::{CONFIG, KUBECONFIG};
 
 const UNITS: &str = "/etc/systemd/system";
-const SCRIPTS: &str = "/etc/init.d";
-const BINARY: &str = "/usr/local/bin/coracle";
-/// Where install.sh puts the binary when `/usr` is read-only.
-const OTHER_BINARY: &str = "/opt/bin/coracle";
+pub(super) const SCRIPTS: &str = "/etc/init.d";
+pub(super) const BINARY: &str = "/usr/local/bin/coracle";
+/// Where the installer puts the binary when `/usr` is read-only.
+pub(super) const OTHER_BINARY: &str = "/opt/bin/coracle";
 /// Where the deb, rpm and apk packages and the OCI image have the binary, the units, and the file that names their format.
 const PACKAGED_BINARY: &str = "/usr/bin/coracle";
-const PACKAGED_UNITS: &str = "/usr/lib/systemd/system";
-const PACKAGE_MARKER: &str = "/usr/lib/coracle/packaged";
+pub(super) const PACKAGED_UNITS: &str = "/usr/lib/systemd/system";
+pub(super) const PACKAGE_MARKER: &str = "/usr/lib/coracle/packaged";
 /// What only k3s writes into a data directory.
-const K3S_TRACES: [&str; 2] = ["server/cred", "agent/client-ca.crt"];
+pub(super) const K3S_TRACES: [&str; 2] = ["server/cred", "agent/client-ca.crt"];
 /// How long a server may take to stop before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -260,7 +260,7 @@ fn fail(errors: &[String]) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Without a service manager, install.sh finds the saved settings in a custom data directory by a link beside the binary.
+/// Without a service manager, the installer finds the saved settings in a custom data directory by a link beside the binary.
 fn remove_start_links(binary: &Path, data_dir: &Path, errors: &mut Vec<String>) {
     for entry in binary.parent().into_iter().flat_map(std::fs::read_dir).flatten().flatten() {
         let link = entry.path();

@@ -21,10 +21,10 @@ use coracle_common::routes;
 use http::StatusCode;
 use ring::digest::{SHA256, digest};
 
-/// Where `install.sh` and a migration save the token, below the data directory.
+/// Where the installer and a migration save the token, below the data directory.
 pub const TOKEN_FILE: &str = "join-token";
-/// `install.sh` does not save a token again whose digest is in this file.
-const REPLACED_FILE: &str = "agent/replaced-token.sha256";
+/// The installer does not save a token again whose digest is in this file.
+pub const REPLACED_FILE: &str = "agent/replaced-token.sha256";
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
 
 /// Returns when the saved token is not, or no longer, a valid server token.
@@ -60,6 +60,16 @@ async fn exchange(data_dir: &Path, server: &str, resolver: &Resolver) -> anyhow:
     Ok(())
 }
 
+/// Whether [`TOKEN_FILE`] holds the agent token for which the agent has exchanged this content.
+pub fn is_replaced(data_dir: &Path, content: &str) -> bool {
+    data_dir.join(TOKEN_FILE).metadata().is_ok_and(|file| file.len() > 0)
+        && std::fs::read_to_string(data_dir.join(REPLACED_FILE)).is_ok_and(|digest| digest == digest_of(content))
+}
+
+fn digest_of(content: &str) -> String {
+    hex::encode(digest(&SHA256, content.as_bytes()))
+}
+
 /// Only a server can tell what a short token admits.
 fn may_admit_servers(token: &JoinToken) -> bool {
     match token {
@@ -71,7 +81,7 @@ fn may_admit_servers(token: &JoinToken) -> bool {
 fn replace(data_dir: &Path, saved: &str, agent_token: &str) -> io::Result<()> {
     let path = data_dir.join(TOKEN_FILE);
     let mut old = File::options().write(true).open(&path)?;
-    write_durably(&data_dir.join(REPLACED_FILE), hex::encode(digest(&SHA256, saved.as_bytes())).as_bytes(), 0o600)?;
+    write_durably(&data_dir.join(REPLACED_FILE), digest_of(saved).as_bytes(), 0o600)?;
     write_durably(&path, format!("{agent_token}\n").as_bytes(), 0o600)?;
     if old.metadata()?.nlink() > 0 {
         return Ok(());

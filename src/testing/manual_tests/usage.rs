@@ -23,7 +23,6 @@ const FOREIGN_KEYS: [&str; 9] =
 /// What exists.
 struct Model {
     cli: Command,
-    installer: String,
     flags: BTreeSet<String>,
     variables: BTreeSet<String>,
 }
@@ -52,7 +51,7 @@ impl Model {
             variables
                 .extend(variables_in(&text).filter(|name| text.contains(&format!("\"{name}\""))).map(str::to_owned));
         }
-        Self { cli, installer, flags, variables }
+        Self { cli, flags, variables }
     }
 
     fn mistakes(&self, page: &Page) -> Vec<String> {
@@ -78,7 +77,7 @@ impl Model {
     fn of_span(&self, span: &str) -> Vec<String> {
         let first = span.split([' ', '=']).next().unwrap_or_default();
         if let Some(name) = first.strip_prefix("--").filter(|name| is_name(name)) {
-            let exists = self.flags.contains(name) || self.is_of_installer(first);
+            let exists = self.flags.contains(name) || is_of_installer(first);
             return if exists { Vec::new() } else { vec![format!("no command has the flag {first}")] };
         }
         match first.strip_suffix(':') {
@@ -148,16 +147,10 @@ impl Model {
     /// The installer passes its arguments on to a server, unless they begin with a role.
     fn of_installer(&self, words: &[&str]) -> Result<(), String> {
         match words {
-            [first, rest @ ..] if self.is_of_installer(first) => self.of_installer(rest),
+            [first, rest @ ..] if is_of_installer(first) => self.of_installer(rest),
             [first, ..] if is_role(first) => self.of_arguments(&self.cli, words),
             _ => self.of_arguments(self.cli.find_subcommand("server").unwrap(), words),
         }
-    }
-
-    /// Whether a `case` of the installer takes a flag that is no setting.
-    fn is_of_installer(&self, word: &str) -> bool {
-        let is_setting = word.strip_prefix("--").is_none_or(|name| self.of_key(name).is_none());
-        !is_setting && [")", " |", " ]"].iter().any(|after| self.installer.contains(&format!("{word}{after}")))
     }
 
     fn of_arguments(&self, command: &Command, words: &[&str]) -> Result<(), String> {
@@ -205,6 +198,11 @@ impl Model {
             _ => self.of_arguments(command, rest),
         }
     }
+}
+
+/// Whether the installer takes this flag itself.
+fn is_of_installer(word: &str) -> bool {
+    crate::cli::install::OWN_FLAGS.contains(&word) || word == "--help"
 }
 
 fn is_role(name: &str) -> bool {

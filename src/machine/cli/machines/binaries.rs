@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn processors_get_the_binary_that_the_installer_would_choose() {
-        let installer = coracle_migrate::switch::service::INSTALLER;
+        let installer = include_str!("../../../../install.sh");
         for processor in ["x86_64", "aarch64", "armv7l", "armv8l"] {
             let case = installer.lines().find(|line| line.contains(processor) && line.contains("ARCH=")).unwrap();
             assert!(case.contains(&format!("ARCH={} ", architecture(processor).unwrap())), "{case}");

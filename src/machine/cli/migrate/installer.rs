@@ -13,8 +13,8 @@ use coracle_migrate::worker::Installer;
 use futures::future::LocalBoxFuture;
 
 use super::{check, data_dir, settings};
-use crate::cli::uninstall;
-use crate::configuration::Checked;
+use crate::cli::{install, uninstall};
+use crate::configuration::{Checked, Role};
 
 pub struct ThisMachine;
 
@@ -43,8 +43,14 @@ impl Installer for ThisMachine {
         Box::pin(check::report(source, Some(&journal.k3s), &journal.allowed_drivers))
     }
 
-    fn binary(&self) -> (&Path, bool) {
-        uninstall::installed_binary()
+    fn binary(&self) -> &Path {
+        uninstall::installed_binary().0
+    }
+
+    fn units(&self, journal: &Journal) -> Vec<(String, String)> {
+        let (binary, is_packaged) = uninstall::installed_binary();
+        let role = if journal.is_server() { Role::Server } else { Role::Agent };
+        if is_packaged { Vec::new() } else { install::units(role, binary, data_dir()) }
     }
 
     fn own_kubeconfig(&self, data_dir: &Path) -> Option<PathBuf> {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use crate::cli::install::quoting::{self, Backslash};
 use crate::configuration;
 
 /// The services of a package. The administrator enables one of them.
@@ -91,7 +92,7 @@ impl Layout<'_> {
         let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key));
         if unit.ends_with(".service") {
             let line = value(&format!("ExecStart={} ", self.binary.display()))?;
-            return Some(words(&line.replace("%%", "%").replace("$$", "$").replace(r"\\", r"\")));
+            return Some(words(&quoting::unescape_systemd(line)));
         }
         let command = words(value("command=")?).pop().filter(|command| Path::new(command) == self.binary);
         command.and(Some(words(&words(value("command_args=")?).pop()?)))
@@ -188,21 +189,8 @@ fn flag(arguments: &[String], long: &str, short: Option<&str>) -> Option<String>
     arguments.iter().enumerate().rev().find_map(value)
 }
 
-/// Splits a line that install.sh has quoted.
 fn words(line: &str) -> Vec<String> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
-    let mut characters = line.chars();
-    while let Some(character) = characters.next() {
-        match (quote, character) {
-            (None, ' ' | '\t') => words.extend(word.take()),
-            (None, '\'' | '"') => quote = Some(character),
-            (Some(open), _) if open == character => quote = None,
-            (None | Some('"'), '\\') => word.get_or_insert_default().extend(characters.next()),
-            _ => word.get_or_insert_default().push(character),
-        }
-    }
-    words.extend(word);
-    words
+    quoting::split(line, Backslash::Escapes).words
 }
 
 #[cfg(test)]

@@ -24,8 +24,6 @@ const DROP_IN: &str = "coracle-migration.conf";
 const MOUNT_DROP_IN: &str = "k3s-volumes.conf";
 const K3S_GATE: &str = "start-k3s";
 const CORACLE_GATE: &str = "start-coracle";
-/// The text of install.sh.
-pub static INSTALLER: &str = include_str!("../../../../install.sh");
 
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
@@ -139,19 +137,16 @@ impl Unit {
             .ok()
     }
 
-    /// Writes Coracle's units with the functions of install.sh. A package has them already, and lacks only the environment.
+    /// Writes Coracle's units, which are given as names and texts, and the environment of this one.
     pub fn install(
         &self,
-        (binary, is_packaged): (&Path, bool),
-        data_dir: &Path,
+        texts: &[(String, String)],
         environment: &BTreeMap<String, String>,
     ) -> Result<(), ServiceError> {
         self.add_gate()?;
         let units = Path::new(UNITS);
-        if !is_packaged {
-            write_units(if self.name.contains("agent") { "agent" } else { "server" }, binary, data_dir, units)?;
-            files::sync(&units.join(&self.name))?;
-            files::sync(&units.join(self.name.replace('.', "-pods.")))?;
+        for (name, text) in texts {
+            files::write(&units.join(name), text.as_bytes(), 0o644)?;
         }
         let lines: String = environment.iter().map(|(name, value)| format!("{name}=\"{}\"\n", escape(value))).collect();
         files::write(&units.join(format!("{}.env", self.name)), lines.as_bytes(), 0o600)?;
@@ -162,14 +157,6 @@ impl Unit {
 /// For use within double quotes.
 fn escape(value: &str) -> String {
     value.replace('\\', r"\\").replace('"', "\\\"")
-}
-
-/// Runs only the definitions of install.sh, and the function that writes the units.
-pub(super) fn write_units(role: &str, binary: &Path, data_dir: &Path, units: &Path) -> Result<(), ServiceError> {
-    let definitions = INSTALLER.split_once("\nmain() {\n").map_or("exit 1", |(definitions, _)| definitions);
-    let script = format!("{definitions}\nBIN=$2 DATA_DIR=$3 SYSTEMD_DIR=$4\nchoose \"$1\"\nwrite_unit");
-    let mut command = child::command("/bin/sh");
-    run("install.sh", command.args(["-c", &script, "install.sh", role]).args([binary, data_dir, units])).map(drop)
 }
 
 /// Whether systemd manages this machine.

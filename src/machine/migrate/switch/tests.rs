@@ -214,15 +214,6 @@ fn finishing_removes_the_gateway_manifest_only_if_it_is_packaged() {
 }
 
 #[test]
-fn the_unit_is_that_of_the_installer() {
-    let units = tempfile::tempdir().unwrap();
-    service::write_units("agent", "/opt/bin/coracle".as_ref(), "/data".as_ref(), units.path()).unwrap();
-    let read = |name| fs::read_to_string(units.path().join(name)).unwrap();
-    assert!(read("coracle-agent.service").contains("ExecStart=/opt/bin/coracle agent"));
-    assert!(read("coracle-agent-pods.service").contains("'--data-dir' '/data'"));
-}
-
-#[test]
 fn only_new_containers_that_stay_ready_count() {
     let pod = |id: &str, ready: &str| {
         let container = json!({"containerID": id, "state": {"waiting": {"reason": "ErrImagePull"}}});

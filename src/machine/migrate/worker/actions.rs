@@ -60,7 +60,7 @@ impl Actions<'_> {
             Action::HandOverNetwork => worker.warn(&self.journal.offer.network.hand_over(data_dir())?),
             Action::StopContainers => worker.warn(&containers::stop(k3s, data_dir()).await?.warnings),
             Action::RequireBinary => {
-                let binary = self.installer.binary().0;
+                let binary = self.installer.binary();
                 ensure!(binary.exists(), "{} was removed", binary.display());
             }
             Action::RemoveNetwork => self.journal.offer.network.remove()?,
@@ -114,7 +114,7 @@ impl Actions<'_> {
         let k3s = &journal.k3s;
         let environment = self.installer.configure(journal)?;
         Unit::coracle(k3s.role).require_volumes(k3s, data_dir(), UNITS.as_ref())?;
-        Unit::coracle(k3s.role).install(self.installer.binary(), data_dir(), &environment)?;
+        Unit::coracle(k3s.role).install(&self.installer.units(journal), &environment)?;
         if let Some(token) = &journal.token {
             // k3s's agents commonly have the server token, which an agent can replace only in this file.
             let token_file = data_dir().join(coracle_node::saved_token::TOKEN_FILE);
@@ -250,7 +250,7 @@ impl Actions<'_> {
 
     /// Runs a command of the installed binary, or of the kept one if that was removed.
     fn coracle(&self, arguments: &[&str]) -> Result<String, service::ServiceError> {
-        let installed = self.installer.binary().0;
+        let installed = self.installer.binary();
         let binary = if installed.exists() { installed } else { Path::new(service::KEPT_BINARY) };
         let mut command = coracle_common::child::command(binary);
         service::run(&format!("coracle {}", arguments.join(" ")), command.args(arguments))

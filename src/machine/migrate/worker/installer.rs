@@ -22,8 +22,11 @@ pub trait Installer: Send + Sync {
     /// The report of `coracle migrate --check`.
     fn check<'a>(&self, source: &'a Source, journal: &'a Journal) -> LocalBoxFuture<'a, anyhow::Result<Report>>;
 
-    /// Where the binary is installed, and whether it belongs to a package.
-    fn binary(&self) -> (&Path, bool);
+    /// Where the binary is installed.
+    fn binary(&self) -> &Path;
+
+    /// The names and texts of the units that `coracle install` would write; none if a package has them already.
+    fn units(&self, journal: &Journal) -> Vec<(String, String)>;
 
     /// The kubeconfig that the server wrote for its user, unless another cluster has written there since.
     fn own_kubeconfig(&self, data_dir: &Path) -> Option<PathBuf>;

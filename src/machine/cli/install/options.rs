@@ -1,0 +1,131 @@
+//! What one run of the installer was given: its arguments, and the variables that the top of `install.sh` lists.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::ValueEnum;
+
+use super::error::InstallError;
+use super::k3s;
+use super::quoting::{self, Backslash};
+use super::settings::{Schema, Settings};
+use crate::configuration::Role;
+
+/// The flags that are not passed on to the service.
+pub const OWN_FLAGS: [&str; 3] = [QUICKSTART, RESET, UNSET];
+const QUICKSTART: &str = "--quickstart";
+const RESET: &str = "--reset-settings";
+const UNSET: &str = "--unset";
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
+
+pub struct Options {
+    /// The role that the arguments or `CORACLE_URL` name.
+    pub role: Option<Role>,
+    pub given: Settings,
+    /// The keys of the earlier settings that are to be removed.
+    pub unset: Vec<String>,
+    pub resets: bool,
+    pub is_quickstart: bool,
+    pub is_k3s: bool,
+    /// How long to wait for each of the node and the example.
+    pub timeout: Duration,
+    environment: BTreeMap<String, String>,
+}
+
+impl Options {
+    pub fn read(schema: &Schema, arguments: &[String]) -> Result<Options, InstallError> {
+        let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+        let mut environment = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();
+        let is_k3s = is_on(&environment, "INSTALL_CORACLE_AS_K3S") || k3s::is_replaced();
+        k3s::adopt_variables(&mut environment, is_k3s);
+        let mut options = Options {
+            role: None,
+            given: Settings::default(),
+            unset: Vec::new(),
+            resets: false,
+            is_quickstart: false,
+            is_k3s,
+            timeout: DEFAULT_TIMEOUT,
+            environment,
+        };
+        if let Some(value) = options.text("INSTALL_CORACLE_TIMEOUT") {
+            let seconds =
+                value.parse::<u32>().map_err(|_| options.invalid("INSTALL_CORACLE_TIMEOUT", "a number of seconds"))?;
+            options.timeout = Duration::from_secs(seconds.into());
+        }
+        if options.text("CORACLE_URL").is_some_and(|url| url.strip_prefix("https://").is_none_or(str::is_empty)) {
+            return Err(options.invalid("CORACLE_URL", "https://SERVER:6443"));
+        }
+        let first = quoting::split(options.text("INSTALL_CORACLE_EXEC").unwrap_or_default(), Backslash::Literal);
+        if first.unclosed.is_some() {
+            return Err(InstallError::UnclosedQuote("INSTALL_CORACLE_EXEC".to_owned()));
+        }
+        let mut words = options.take_own_flags(schema, [&first.words[..], arguments].concat())?;
+        options.role = match words.first() {
+            Some(word) if !word.starts_with('-') => {
+                let word = words.remove(0);
+                Some(Role::from_str(&word, false).map_err(|_| InstallError::UnknownCommand(word))?)
+            }
+            _ => options.text("CORACLE_URL").map(|_| Role::Agent),
+        };
+        options.given = Settings::given(schema, &words, &options.environment)?;
+        Ok(options)
+    }
+
+    /// Returns the other words.
+    fn take_own_flags(&mut self, schema: &Schema, words: Vec<String>) -> Result<Vec<String>, InstallError> {
+        let (mut words, mut others) = (words.into_iter(), Vec::new());
+        while let Some(word) = words.next() {
+            match (word.as_str(), word.split_once('=')) {
+                (QUICKSTART, _) => self.is_quickstart = true,
+                (RESET, _) => self.resets = true,
+                (UNSET, _) => {
+                    let name = words.next().ok_or_else(|| InstallError::MissingValue(UNSET.to_owned()))?;
+                    self.unset.push(schema.key(&name));
+                }
+                (_, Some((UNSET, name))) => self.unset.push(schema.key(name)),
+                _ => others.push(word),
+            }
+        }
+        Ok(others)
+    }
+
+    /// The value of a variable, unless it is empty.
+    pub fn text(&self, name: &str) -> Option<&str> {
+        self.environment.get(name).map(String::as_str).filter(|value| !value.is_empty())
+    }
+
+    pub fn path(&self, name: &str) -> Option<PathBuf> {
+        self.text(name).map(PathBuf::from)
+    }
+
+    pub fn is_on(&self, name: &str) -> bool {
+        is_on(&self.environment, name)
+    }
+
+    /// The error about the value of a variable.
+    pub fn invalid(&self, name: &'static str, expected: &'static str) -> InstallError {
+        InstallError::Variable { name, value: self.text(name).unwrap_or_default().to_owned(), expected }
+    }
+
+    pub fn enables(&self) -> bool {
+        !self.is_on("INSTALL_CORACLE_SKIP_ENABLE")
+    }
+
+    pub fn starts(&self) -> bool {
+        self.enables() && !self.is_on("INSTALL_CORACLE_SKIP_START")
+    }
+
+    pub fn may_write_beside_binary(&self) -> bool {
+        !self.is_on("INSTALL_CORACLE_BIN_DIR_READ_ONLY")
+    }
+
+    pub fn unsets(&self, key: &str) -> bool {
+        self.unset.iter().any(|unset| unset == key)
+    }
+}
+
+fn is_on(environment: &BTreeMap<String, String>, name: &str) -> bool {
+    environment.get(name).is_some_and(|value| value == "true" || value == "1")
+}

@@ -1,0 +1,211 @@
+//! The service that a run installs: its name, its init system and its files.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use coracle_common::child;
+use coracle_common::files::private_folder;
+use coracle_migrate::switch::files::{self, FileError, failed};
+use coracle_migrate::switch::service::{UNITS, has_systemd};
+use coracle_node::DATA_DIR;
+
+use super::binary::Binary;
+use super::error::InstallError;
+use super::options::Options;
+use super::templates::{self, Definition};
+use super::{Plan, k3s, quoting};
+use crate::cli::client::print_line;
+use crate::cli::kubectl;
+use crate::cli::uninstall::SCRIPTS;
+use crate::configuration::Role;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Init {
+    Systemd,
+    OpenRc,
+    /// Coracle runs as a background process.
+    None,
+}
+
+pub struct Service {
+    pub init: Init,
+    pub name: String,
+    pub role: Role,
+    /// The directory of systemd's units.
+    pub units: PathBuf,
+    /// Without a service manager, this link leads to the [`start_file`] of a custom data directory.
+    pub start_link: PathBuf,
+}
+
+impl Service {
+    pub fn choose(options: &Options, binary: &Binary) -> Result<Service, InstallError> {
+        let init = if options.is_on("INSTALL_CORACLE_SKIP_SYSTEMD") {
+            Init::None
+        } else if has_systemd() && kubectl::find("systemctl").is_some() {
+            Init::Systemd
+        } else if Path::new("/run/openrc").is_dir() && kubectl::find("rc-service").is_some() {
+            Init::OpenRc
+        } else {
+            Init::None
+        };
+        if init != Init::None && (binary.path.is_relative() || !is_plain(&binary.path.to_string_lossy(), "/._+@:-")) {
+            let expected = "an absolute path that contains only letters, digits and /._+@:-, as a service requires";
+            return Err(options.invalid("INSTALL_CORACLE_BIN_DIR", expected));
+        }
+        let units = options.path("INSTALL_CORACLE_SYSTEMD_DIR").unwrap_or_else(|| UNITS.into());
+        let exists = |name: &str| {
+            units.join(format!("{name}.service")).is_file()
+                || (init == Init::OpenRc && Path::new(SCRIPTS).join(name).is_file())
+        };
+        let (name, role, link) = match options.text("INSTALL_CORACLE_NAME") {
+            Some(name) if name == "pods" || name.ends_with("-pods") || !is_plain(name, "._-") => {
+                let expected = "only letters, digits and ._-; the name must not be pods or end in -pods";
+                return Err(options.invalid("INSTALL_CORACLE_NAME", expected));
+            }
+            Some(name) => {
+                (format!("coracle-{name}"), options.role.unwrap_or(Role::Server), format!(".coracle-{name}.start"))
+            }
+            None => {
+                let role =
+                    options.role.unwrap_or(if exists(name_of(Role::Agent)) { Role::Agent } else { Role::Server });
+                let other = name_of(if role == Role::Agent { Role::Server } else { Role::Agent });
+                if exists(other) {
+                    return Err(InstallError::OtherRole(other));
+                }
+                (name_of(role).to_owned(), role, ".coracle.start".to_owned())
+            }
+        };
+        Ok(Service { init, name, role, units, start_link: binary.directory().join(link) })
+    }
+
+    /// The unit of systemd, or the script of OpenRC.
+    pub fn file(&self) -> PathBuf {
+        match self.init {
+            Init::OpenRc => Path::new(SCRIPTS).join(&self.name),
+            Init::Systemd | Init::None => self.units.join(format!("{}.service", self.name)),
+        }
+    }
+
+    pub fn environment_file(&self) -> PathBuf {
+        match self.init {
+            Init::OpenRc => Path::new("/etc/conf.d").join(&self.name),
+            Init::Systemd | Init::None => self.file().with_added_extension("env"),
+        }
+    }
+}
+
+/// The name of the service, unless `INSTALL_CORACLE_NAME` gives another.
+pub fn name_of(role: Role) -> &'static str {
+    match role {
+        Role::Server => "coracle",
+        Role::Agent => "coracle-agent",
+    }
+}
+
+/// Without a service manager, this file has the arguments in its first line, and then the variables.
+pub fn start_file(data_dir: &Path, role: Role) -> PathBuf {
+    data_dir.join(role.name()).join("start")
+}
+
+/// Writes the files of the service, and returns whether any has changed.
+pub fn write(plan: &Plan) -> Result<bool, InstallError> {
+    let Plan { service, settings, effective, .. } = plan;
+    let (arguments, variables, data_dir) = (settings.arguments(), settings.environment_file(), &effective.data_dir);
+    let definition = Definition {
+        name: &service.name,
+        role: service.role,
+        binary: &plan.binary.path,
+        arguments: &arguments,
+        data_dir,
+    };
+    let mut contents = Vec::new();
+    match service.init {
+        Init::Systemd => {
+            warn_about_exposed_token(&service.file());
+            let addition = if plan.options.is_k3s { k3s::unit_addition(service) } else { String::new() };
+            contents.push((service.environment_file(), variables, 0o600));
+            contents.push((service.file(), definition.unit(&service.units) + &addition, 0o644));
+            contents.push((
+                service.units.join(format!("{}-pods.service", service.name)),
+                definition.pods_unit(),
+                0o644,
+            ));
+        }
+        Init::OpenRc => {
+            prepare_log(plan)?;
+            contents.push((service.environment_file(), format!("set -a\n{variables}set +a\n"), 0o600));
+            contents.push((service.file(), definition.openrc(&plan.log()), 0o755));
+            let rotations = Path::new("/etc/logrotate.d");
+            if rotations.is_dir() {
+                contents.push((rotations.join(&service.name), templates::logrotate(&plan.log()), 0o644));
+            }
+        }
+        Init::None if plan.options.starts() => {
+            prepare_log(plan)?;
+            link_start_file(plan);
+            let start = format!("{}\n{variables}", quoting::quote(&arguments));
+            contents.push((start_file(data_dir, service.role), start, 0o600));
+        }
+        Init::None => {}
+    }
+    let mut has_changed = false;
+    for (path, content, mode) in contents {
+        has_changed |= write_if_changed(&path, &content, mode)?;
+    }
+    Ok(has_changed)
+}
+
+/// Returns whether it has written the file.
+pub fn write_if_changed(path: &Path, content: &str, mode: u32) -> Result<bool, FileError> {
+    if files::read(path)?.is_some_and(|found| found == content.as_bytes()) {
+        return Ok(false);
+    }
+    files::write(path, content.as_bytes(), mode)?;
+    // The umask may have narrowed the mode.
+    std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).map_err(failed("set the mode of", path))?;
+    Ok(true)
+}
+
+/// What `systemctl` prints, whatever its exit code is.
+pub fn ask_systemd(arguments: &[&str]) -> String {
+    let output = child::command("systemctl").args(arguments).output();
+    output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
+}
+
+fn prepare_log(plan: &Plan) -> Result<(), FileError> {
+    let data_dir = &plan.effective.data_dir;
+    let created = private_folder(data_dir).and_then(|()| std::fs::create_dir_all(plan.log().with_file_name("")));
+    created.map_err(failed("create", data_dir))
+}
+
+fn link_start_file(plan: &Plan) {
+    let (link, data_dir) = (&plan.service.start_link, &plan.effective.data_dir);
+    if data_dir == Path::new(DATA_DIR) {
+        // The directory may be read-only.
+        let _ = std::fs::remove_file(link);
+        return;
+    }
+    let target = start_file(&data_dir.canonicalize().unwrap_or_else(|_| data_dir.clone()), plan.service.role);
+    if !plan.options.may_write_beside_binary() || files::link(link, &target).is_err() {
+        let directory = plan.binary.directory().display();
+        print_line(format_args!(
+            "warning: {directory} is read-only, so give the installer the data directory in every run"
+        ));
+    }
+}
+
+fn warn_about_exposed_token(unit: &Path) {
+    let flags = [" '--token'", " '--token=", " '--agent-token'", " '--agent-token=", " '--cluster-secret", " '-t"];
+    let text = std::fs::read_to_string(unit).unwrap_or_default();
+    if text.lines().any(|line| line.starts_with("ExecStart=") && flags.iter().any(|flag| line.contains(flag))) {
+        print_line(format_args!(
+            "every user of this machine could read the join token in {}: it is being removed from that file; replace \
+             it by running 'coracle token rotate' on a server",
+            unit.display()
+        ));
+    }
+}
+
+fn is_plain(text: &str, others: &str) -> bool {
+    text.chars().all(|character| character.is_ascii_alphanumeric() || others.contains(character))
+}
