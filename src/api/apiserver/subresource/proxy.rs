@@ -258,9 +258,8 @@ fn through(mut response: Response<Body>, links: Links) -> Response<Body> {
 
 /// Whether the switch `node-logs` is known to be on. Reads the store.
 fn has_node_logs(context: &coracle_strategy::Context<'_>) -> bool {
-    let key = coracle_storage::objects::prefix("", "namespaces", "") + NAMESPACE;
-    let Ok(Some(stored)) = context.backend.get(key.as_bytes()) else { return false };
-    WiderDefault::NodeLogs.is_on_in(&coracle_apimachinery::json::from_slice(&stored.value).unwrap_or_default())
+    let system = context.authorizer.objects().get("", "namespaces", "", NAMESPACE);
+    system.ok().flatten().is_some_and(|system| WiderDefault::NodeLogs.is_on_in(&system))
 }
 
 #[cfg(test)]

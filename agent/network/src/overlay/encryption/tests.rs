@@ -1,3 +1,4 @@
+use coracle_apimachinery::defaults::POD_ENCRYPTION;
 use ipnet::IpNet;
 use serde_json::json;
 
