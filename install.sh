@@ -293,12 +293,12 @@ apt_get() { # arguments
 	[ -z "$apt_errors" ] || printf '%s\n' "$apt_errors" >&2
 }
 
-install_packages() { # what for, packages
-	have apt-get || die "$1 requires $2: install the missing packages and run this script again"
-	say "installing packages required for $1: $2"
+install_packages() { # packages
+	have apt-get || die "building requires $1: install the missing packages and run this script again"
+	say "installing packages required for building: $1"
 	apt_get update -qq || die "apt-get could not update its lists of packages"
 	# shellcheck disable=SC2086
-	apt_get install -y -qq --no-install-recommends $2 || die "apt-get could not install $2"
+	apt_get install -y -qq --no-install-recommends $1 || die "apt-get could not install $1"
 }
 
 # Puts a cargo on PATH that can build the checkout, or fails with the command that installs one. The tests use this function too.
@@ -346,7 +346,7 @@ build() {
 	[ -n "$(find /usr/lib* -name libseccomp.a 2>/dev/null | head -n1)" ] || missing="$missing libseccomp-dev"
 	[ -f /usr/include/linux/netlink.h ] || missing="$missing linux-libc-dev"
 	[ -f /etc/ssl/certs/ca-certificates.crt ] || missing="$missing ca-certificates"
-	[ -z "$missing" ] || install_packages building "${missing# }"
+	[ -z "$missing" ] || install_packages "${missing# }"
 	say "building the release binary (10 to 30 minutes on two cores, and 2.4 GiB of memory) with $(cargo --version)"
 	(cd "$HERE" && cargo build --release --locked --package coracle) || die "the build failed"
 	# If the newer files were no sources, cargo has left the binary as it was.
@@ -387,23 +387,16 @@ hand_over() { # arguments
 }
 
 main() {
-	quickstart=false
 	for arg; do
-		case $arg in
-		-h | --help)
-			[ -f "$0" ] || die "--help is not available when the script is piped; read the comment at the top of the script"
-			sed -n '2,/^set -eu/{/^set -eu/d;s/^# \{0,1\}//p;}' "$0"
-			exit 0
-			;;
-		--quickstart) quickstart=true ;;
-		esac
+		[ "$arg" = -h ] || [ "$arg" = --help ] || continue
+		[ -f "$0" ] || die "--help is not available when the script is piped; read the comment at the top of the script"
+		sed -n '2,/^set -eu/{/^set -eu/d;s/^# \{0,1\}//p;}' "$0"
+		exit 0
 	done
 	check_machine
 	choose_release
 	choose_folder
 	get_binary
-	# The commands that the quick start suggests use it.
-	! is "$quickstart" || have curl || install_packages "the quick start" curl
 	hand_over "$@"
 }
 

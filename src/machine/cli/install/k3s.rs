@@ -42,11 +42,6 @@ impl Drop for NewLinks {
     }
 }
 
-/// Whether an earlier run has made the links. An upgrade keeps that choice.
-pub fn is_replaced() -> bool {
-    ROOTS.iter().all(|root| leads_to(&Path::new(root).join("coracle"), LINK_TARGET))
-}
-
 /// Gives the variables of k3s their names here if `is_k3s`, and otherwise warns about them.
 pub fn adopt_variables(environment: &mut BTreeMap<String, String>, is_k3s: bool) {
     for (theirs, value) in environment.clone().into_iter().filter(|(_, value)| !value.is_empty()) {

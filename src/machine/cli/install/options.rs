@@ -9,8 +9,9 @@ use clap::ValueEnum;
 use super::error::InstallError;
 use super::k3s;
 use super::quoting::{self, Backslash};
-use super::settings::{Schema, Settings};
+use super::settings::{STRAY, Schema, Settings};
 use crate::configuration::Role;
+use crate::configuration::k3s::replaces_k3s;
 
 /// The flags that are not passed on to the service.
 pub const OWN_FLAGS: [&str; 3] = [QUICKSTART, RESET, UNSET];
@@ -37,7 +38,8 @@ impl Options {
     pub fn read(schema: &Schema, arguments: &[String]) -> Result<Options, InstallError> {
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let mut environment = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();
-        let is_k3s = is_on(&environment, "INSTALL_CORACLE_AS_K3S") || k3s::is_replaced();
+        // An upgrade keeps the choice.
+        let is_k3s = is_on(&environment, "INSTALL_CORACLE_AS_K3S") || replaces_k3s();
         k3s::adopt_variables(&mut environment, is_k3s);
         let mut options = Options {
             role: None,
@@ -61,15 +63,15 @@ impl Options {
         if first.unclosed.is_some() {
             return Err(InstallError::UnclosedQuote("INSTALL_CORACLE_EXEC".to_owned()));
         }
-        let mut words = options.take_own_flags(schema, [&first.words[..], arguments].concat())?;
-        options.role = match words.first() {
-            Some(word) if !word.starts_with('-') => {
-                let word = words.remove(0);
-                Some(Role::from_str(&word, false).map_err(|_| InstallError::UnknownCommand(word))?)
-            }
-            _ => options.text("CORACLE_URL").map(|_| Role::Agent),
-        };
+        let words = options.take_own_flags(schema, [&first.words[..], arguments].concat())?;
         options.given = Settings::given(schema, &words, &options.environment)?;
+        // Only secrets and the installer's own flags may precede the role.
+        options.role = if options.given.flags.first().is_some_and(|flag| flag.key == STRAY) {
+            let word = options.given.flags.remove(0).words.concat();
+            Some(Role::from_str(&word, false).map_err(|_| InstallError::UnknownCommand(word))?)
+        } else {
+            options.text("CORACLE_URL").map(|_| Role::Agent)
+        };
         Ok(options)
     }
 

@@ -17,6 +17,9 @@ use crate::configuration::{self, Configuration, Role};
 const OTHER_VARIABLES: [&str; 3] =
     ["AWS_EC2_METADATA_SERVICE_ENDPOINT", "CONTAINERD_ALL_PROXY", "CONTAINERD_all_proxy"];
 
+/// The name and the key of a word that belongs to no flag.
+pub const STRAY: &str = "stray-argument";
+
 /// The flags of a server, which include those of an agent.
 pub struct Schema(clap::Command);
 
@@ -88,8 +91,12 @@ impl Schema {
                 Some(_) => read(2).or_else(|| read(1)),
                 None => read(1).or_else(|| read(2)),
             };
-            let (count, name, value) = found.unwrap_or_else(|| (1, first.clone(), None));
-            let (own, rest) = words.split_at(count + words[count..].iter().take_while(is_word).count());
+            let (count, name, value) = match found {
+                Some(found) => found,
+                None if is_word(&first) => (1, STRAY.to_owned(), None),
+                None => (1 + words[1..].iter().take_while(is_word).count(), first.clone(), None),
+            };
+            let (own, rest) = words.split_at(count);
             let mut key = self.key(&name);
             if let Some(value) = value.as_ref().filter(|_| key.ends_with("-arg")) {
                 key = format!(
