@@ -75,7 +75,7 @@ pub struct Object {
 impl Object {
     /// The field that an expression selects. As in upstream, a reserved word such as `namespace` needs no escape.
     pub fn field(&self, name: &str) -> Option<&Field> {
-        self.fields.get(name).or_else(|| KEPT.contains(&name).then(|| self.fields.get(&escape(name)))?)
+        self.fields.get(name).or_else(|| is_keyword(name).then(|| self.fields.get(&escape(name)))?)
     }
 }
 
@@ -177,34 +177,14 @@ impl fmt::Display for Type {
     }
 }
 
-/// Words that expressions keep for themselves: as fields they stand between underscores.
-const KEPT: [&str; 21] = [
-    "true",
-    "false",
-    "null",
-    "in",
-    "as",
-    "break",
-    "const",
-    "continue",
-    "else",
-    "for",
-    "function",
-    "if",
-    "import",
-    "let",
-    "loop",
-    "package",
-    "namespace",
-    "return",
-    "var",
-    "void",
-    "while",
-];
+/// Whether expressions keep this word for themselves. As a field it stands between underscores.
+fn is_keyword(name: &str) -> bool {
+    matches!(name, "true" | "false" | "null" | "in") || crate::lex::is_reserved(name)
+}
 
 /// The name by which expressions reach a field of JSON (`k8s.io/apiserver/pkg/cel.Escape`).
 pub fn escape(name: &str) -> String {
-    if KEPT.contains(&name) {
+    if is_keyword(name) {
         return format!("__{name}__");
     }
     let mut out = String::with_capacity(name.len());
