@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use coracle_apimachinery::release::{CLUSTER_VERSIONS, ClusterVersions};
-use coracle_node::upgrade::protocol::Request;
+use coracle_common::upgrade::protocol::Request;
 use coracle_store::Store;
 
 use crate::cluster_version::Record;
