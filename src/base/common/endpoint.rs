@@ -44,12 +44,13 @@ pub struct Call {
 
 /// Connects to a machine.
 pub type Channel<'a> = BoxFuture<'a, Result<Connection, CallError>>;
+type Pending = BoxFuture<'static, io::Result<Response<Body>>>;
 
 /// A connection for one request.
 pub struct Connection {
     pub host: &'static str,
     pub progress: Progress,
-    pub send: Box<dyn FnOnce(Request<Body>) -> BoxFuture<'static, io::Result<Response<Body>>> + Send>,
+    pub send: Box<dyn FnOnce(Request<Body>) -> Pending + Send>,
 }
 
 /// Why a request has no result. Unless it is invalid or the node is not connected, it may have had its effect.
@@ -200,20 +201,21 @@ impl CallError {
     }
 }
 
-/// The body of a successful response. Servers explain a failure in a `Status`, and nodes in plain text.
+/// The body of a successful response.
 pub fn success(response: Response<Bytes>) -> Result<Bytes, CallError> {
     let (code, body) = (response.status(), response.into_body());
-    if code.is_success() {
-        return Ok(body);
-    }
-    let status: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-    let text = String::from_utf8_lossy(&body);
-    Err(CallError::Status { code, message: status["message"].as_str().unwrap_or(text.trim()).to_owned() })
+    if code.is_success() { Ok(body) } else { Err(CallError::Status { code, message: message(&body) }) }
+}
+
+/// The explanation in a failed response. Servers send a `Status`, and nodes plain text.
+pub fn message(body: &[u8]) -> String {
+    let status: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
+    status["message"].as_str().unwrap_or(String::from_utf8_lossy(body).trim()).to_owned()
 }
 
 async fn receive(
     progress: &Progress,
-    response: BoxFuture<'static, io::Result<Response<Body>>>,
+    response: Pending,
     silence: Duration,
     limit: usize,
 ) -> Result<Response<Bytes>, CallError> {

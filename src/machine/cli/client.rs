@@ -14,7 +14,7 @@ use clap::Args;
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::client::{self, Exchange, Target};
 use coracle_auth::jwt;
-use coracle_common::endpoint::Endpoint;
+use coracle_common::endpoint::{self, Endpoint};
 use coracle_common::join::CaHash;
 use coracle_http::client::{Http1Options, http1_once};
 use coracle_http::kubeconfig::KubeconfigError;
@@ -30,7 +30,6 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use tokio::net::TcpStream;
 
 use super::terminal;
@@ -272,9 +271,7 @@ impl Client {
             if code.is_success() {
                 return Ok(body);
             }
-            let status: Value = serde_json::from_slice(&body).unwrap_or_default();
-            let text = String::from_utf8_lossy(&body);
-            let message = terminal::escape(status["message"].as_str().unwrap_or_else(|| text.trim()));
+            let message = terminal::escape(&endpoint::message(&body));
             Err(Refused { code: code.as_u16(), message }.into())
         };
         tokio::time::timeout(self.timeout, exchange).await.context(TIMED_OUT)?

@@ -134,12 +134,8 @@ fn issue_request(args: KubeconfigArgs) -> IssueRequest {
     IssueRequest { user, groups, ttl_seconds: args.ttl.unwrap_or(DEFAULT_TTL).as_secs(), server: args.server }
 }
 
-fn issue(client: &Client, request: &IssueRequest) -> anyhow::Result<Issued> {
-    client.invoke(endpoints::ISSUE_KUBECONFIG.with(request))
-}
-
 fn print(client: &Client, request: &IssueRequest) -> anyhow::Result<()> {
-    let issued = issue(client, request)?;
+    let issued = client.invoke(endpoints::ISSUE_KUBECONFIG.with(request))?;
     let mut stdout = std::io::stdout();
     if let Err(error) = stdout.write_all(issued.kubeconfig.as_bytes()).and_then(|()| stdout.flush()) {
         bail!("failed to write the kubeconfig: {error}; {}", withdraw(client, &issued));
@@ -155,8 +151,8 @@ fn merge(client: &Client, args: KubeconfigArgs) -> anyhow::Result<()> {
     let document = Target::open(&destination)?.into_document();
     let use_context = args.use_context;
     let request = issue_request(args);
-    let before = Before { document, valid: valid_credentials(client)? };
-    let mut issued = issue(client, &request)?;
+    let before = Before { document, valid: client.invoke(endpoints::KUBECONFIGS)? };
+    let mut issued = client.invoke(endpoints::ISSUE_KUBECONFIG.with(&request))?;
     let Merged { kept, report } = Target::open(&destination)
         .and_then(|target| target.merge(&issued, before, use_context))
         .map_err(|error| anyhow!("{error:#}; {}", withdraw(client, &issued)))?;
@@ -180,7 +176,7 @@ fn withdraw(client: &Client, issued: &Issued) -> String {
 }
 
 fn revoke_one(client: &Client, id: &str) -> anyhow::Result<Revoked> {
-    send_revocation(client, &RevokeRequest { ids: vec![id.to_owned()], user: None })
+    client.invoke(endpoints::KUBECONFIGS_REVOKE.with(&RevokeRequest { ids: vec![id.to_owned()], user: None }))
 }
 
 fn print_notes(issued: &Issued, is_default_server: bool) {
@@ -218,12 +214,8 @@ fn notes(issued: &Issued, is_default_server: bool) -> Vec<String> {
     notes
 }
 
-fn valid_credentials(client: &Client) -> anyhow::Result<Vec<Credential>> {
-    client.invoke(endpoints::KUBECONFIGS)
-}
-
 fn list(client: &Client, output: Output) -> anyhow::Result<()> {
-    let all = valid_credentials(client)?;
+    let all = client.invoke(endpoints::KUBECONFIGS)?;
     if output == Output::Json {
         return Ok(print_json(&all)?);
     }
@@ -237,16 +229,12 @@ fn list(client: &Client, output: Output) -> anyhow::Result<()> {
 }
 
 fn revoke(client: &Client, request: &RevokeRequest) -> anyhow::Result<()> {
-    let revoked = send_revocation(client, request)?;
+    let revoked = client.invoke(endpoints::KUBECONFIGS_REVOKE.with(request))?;
     for Credential { id, grant } in &revoked.credentials {
         print_line(format_args!("Kubeconfig {id} for {} is revoked.", grant.user));
     }
     super::revoke::print_unconfirmed(&revoked.unconfirmed);
     Ok(())
-}
-
-fn send_revocation(client: &Client, request: &RevokeRequest) -> anyhow::Result<Revoked> {
-    client.invoke(endpoints::KUBECONFIGS_REVOKE.with(request))
 }
 
 /// An ID, or the ID in a whole token. Other text may be a damaged token, and is not repeated.

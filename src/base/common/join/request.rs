@@ -8,7 +8,6 @@ use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 
 use super::pinned::PinnedConnection;
 use super::token::Login;
@@ -76,8 +75,5 @@ pub async fn send<T: DeserializeOwned>(
     if code.is_success() {
         return serde_json::from_slice(&bytes).map_err(RequestError::Answer);
     }
-    let status: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-    let text = String::from_utf8_lossy(&bytes);
-    let message = status["message"].as_str().unwrap_or_else(|| text.trim()).to_owned();
-    Err(RequestError::Refused { code, message })
+    Err(RequestError::Refused { code, message: crate::endpoint::message(&bytes) })
 }
