@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use coracle_common::child;
+use coracle_common::upgrade::release::is_older;
 use coracle_image_format::Hasher;
 use coracle_migrate::switch::files::{self, FileError, failed};
-use coracle_node::upgrade::release::is_older;
 use serde::Deserialize;
 
 use super::error::InstallError;

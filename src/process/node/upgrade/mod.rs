@@ -30,9 +30,8 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use coracle_apimachinery::release::{CLUSTER_VERSIONS, stamp};
 use coracle_common::findings::{Code, Finding, Findings};
-use coracle_common::upgrade::protocol::{Failure, Request, State};
-use coracle_common::upgrade::release;
-use coracle_common::upgrade::release::{Manifest, Signed};
+use coracle_common::upgrade::protocol::{Failure, MAX_REQUEST, Request, State};
+use coracle_common::upgrade::release::{self, Manifest, Signed};
 use coracle_kubelet::server::upgrade::UpgradeEndpoint;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -188,7 +187,7 @@ impl Upgrader {
     /// Serves [`Upgrader::handle`] over the node's links.
     pub fn endpoint(&self) -> UpgradeEndpoint {
         let upgrader = self.clone();
-        UpgradeEndpoint::new(protocol::MAX_REQUEST, move |body| {
+        UpgradeEndpoint::new(MAX_REQUEST, move |body| {
             let upgrader = upgrader.clone();
             async move {
                 let state = upgrader.handle(body).await.and_then(|state| Ok(serde_json::to_string(&state)?));
