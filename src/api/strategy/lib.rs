@@ -144,9 +144,9 @@ pub struct Strategy {
     pub validate_create: fn(&Context<'_>, new: &Value) -> ErrorList,
     /// Everything wrong with an update, in upstream's order; metadata is checked by the engine.
     pub validate_update: fn(&Context<'_>, new: &Value, old: &Value) -> ErrorList,
-    /// Rules that earlier releases did not check.
+    /// Rules that a stored object may violate.
     pub stricter: stricter::Rules,
-    /// Rights that an update needs and that earlier releases did not require. They are enforced as those rules are.
+    /// Rights that an update needs beyond that to write the object.
     pub stricter_rights: fn(&Context<'_>, new: &Value, old: &Value) -> ErrorList,
     /// Adds texts for `Warning:` headers about a valid object; `old` is none for a create. Of subresources, only for scale.
     pub warnings: fn(new: &Field, old: Option<&Value>, &mut Warnings),

@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | `watch` | one task for each watched collection or object |
 //! | `queue` | bounds the bytes on their way from those tasks |
-//! | `settings` | the wider defaults and the HelmChartConfig of Traefik, as one object |
+//! | `settings` | the switches and the HelmChartConfig of Traefik, as one object |
 //! | `source` | [`Source`]: the objects that routes are compiled from, kept current |
 //! | [`service`] | from the leader to the nodes: which ports to serve |
 //! | [`gateways`], [`traefik`] | further Services that lead to the proxies |

@@ -124,7 +124,7 @@ pub fn check(resource: &Resource, version: &str, subresource: &str, new: &Value,
     errors
 }
 
-/// The rules for custom resources that only warn in an upgraded cluster; see [`coracle_strategy::stricter`].
+/// The rules for custom resources that refuse only new violations; see [`coracle_strategy::stricter`].
 pub fn stricter(resource: &Resource, version: &str, subresource: &str, new: &Value, old: Option<&Value>) -> ErrorList {
     let Some(schema) = resource.definition().and_then(|definition| definition.structural(version)) else {
         return ErrorList::new();

@@ -1,4 +1,4 @@
-//! The values of Traefik's chart, and classes under the wider defaults.
+//! The values of Traefik's chart, and classes under the switches.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! Connections to backends in a new cluster.
+//! Connections to backends while all switches are on.
 
 use super::*;
 use crate::table::{Origin, Reuse, Trust};
