@@ -11,7 +11,7 @@ use crate::configuration::value::{is_count, is_switch};
 const INTRODUCTION: &str = "\
 # Command and settings reference
 
-<!-- Generated from the definitions in src/machine/cli by `CORACLE_GOLDEN=write cargo test -p coracle --lib`. -->
+<!-- Generated from the definitions in src/machine by `CORACLE_GOLDEN=write cargo test -p coracle --lib`. -->
 
 This page lists every [command](#commands), the [settings](#settings) of servers and agents, and the [options of the other commands](#options-of-the-other-commands).
 It has the same texts as `coracle COMMAND --help`. `DATA` stands for the data directory, which `--data-dir` sets.
