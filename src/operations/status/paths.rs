@@ -74,7 +74,8 @@ async fn measure(server: &Server, backend: OverlayBackend, scope: Scope) -> Path
         match response {
             Ok(report) => reports.push((node, report)),
             Err(CallError::Timeout(_)) => _ = live.remove(node.name.as_str()),
-            Err(error) => tracing::debug!(node = node.name, %error, "a node has not reported its paths"),
+            // The node is alive, and only leaves the sample.
+            Err(_) => {}
         }
     }
     reports.order_by(|(a, _), (b, _)| a.name.cmp(&b.name));
