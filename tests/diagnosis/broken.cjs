@@ -638,6 +638,7 @@ const disturbances = {
     objects: [...site({}, onNode("a1"), 4), ...["api", "worker"].flatMap((name) => [deployment(name, 4, hello, onNode("a1")), service(name, name)])],
     disturb: killAgent,
     first: ["node-unreachable", "Node/a1", /a1/],
+    unchecked: ["the evidence of a1"],
   },
   "dead-node-volume": {
     source: "common: the replacement of a pod cannot start, because its local volume is on the dead node",
@@ -653,6 +654,7 @@ const disturbances = {
       namespace.kubectl("delete", "pods", "--all", "--force");
     },
     first: ["node-unreachable", "Node/a1", /a1/],
+    unchecked: ["the evidence of a1"],
   },
 };
 

@@ -25,6 +25,7 @@ const { Namespace, until } = require("./namespace.cjs");
  * @property {Expected} [first] the first problem
  * @property {[code: string, object: string][]} [others] the further problems; without it there must be none
  * @property {Expected} [advice] the only finding of a situation that is just a risk
+ * @property {string[]} [unchecked] the subjects that cannot be checked; without it there must be none
  * @property {string[]} [reached] arguments of `kubectl wait` for the state that a healthy situation is about
  */
 
@@ -75,11 +76,11 @@ after(async () => {
 });
 
 /** The findings of the command, problems first, in the form of `fromPage`. */
-function fromCommand({ name }) {
+function fromCommand({ name }, expectedGaps) {
   const { status, stdout, stderr } = spawnSync(process.env.CORACLE_BIN, ["status", "-n", name, "-o", "json", "--data-dir", path.join(HOSTS, "s1/data")], { encoding: "utf8" });
   assert.match(stdout, /^\{/, stderr);
   const { problems, advice = [], unchecked = [] } = JSON.parse(stdout);
-  assert.deepEqual(unchecked, []);
+  assert.deepEqual(unchecked.map(({ subject }) => subject), expectedGaps, JSON.stringify(unchecked));
   assert.equal(status !== 0, problems.length > 0, `exit code ${status} with ${problems.length} problems`);
   const brief = (isAdvice) => ({ code, object, what, remedy }) => {
     assert.notEqual(remedy, "", what);
@@ -89,7 +90,7 @@ function fromCommand({ name }) {
 }
 
 /** The findings in the Applications view, once it shows a report. */
-async function fromPage({ name }) {
+async function fromPage({ name }, expectedGaps) {
   const previous = await page.evaluateHandle(() => document.querySelector("main .slot"));
   // As a link does: loading the page anew for each situation would take most of the time.
   const follow = (href) => {
@@ -101,7 +102,7 @@ async function fromPage({ name }) {
   await page.waitForFunction((element) => !element?.isConnected, previous);
   assert.equal(response.status(), 200);
   const { findings = [], unchecked = [] } = await response.json();
-  assert.deepEqual(unchecked, []);
+  assert.deepEqual(unchecked.map(({ subject }) => subject), expectedGaps, JSON.stringify(unchecked));
   await page.locator("main .slot").first().waitFor({ state: "attached" });
   if (findings.length) await page.locator("main [data-code]").first().waitFor();
   assert.deepEqual(page.faults.splice(0), []);
@@ -134,8 +135,8 @@ function assertFindings(namespace, { first, others = [], advice }, where, findin
 }
 
 async function check(namespace, situation, deadline) {
-  await until(deadline, () => assertFindings(namespace, situation, "the command", fromCommand(namespace)));
-  await until(deadline, async () => assertFindings(namespace, situation, "the page", await fromPage(namespace)));
+  await until(deadline, () => assertFindings(namespace, situation, "the command", fromCommand(namespace, situation.unchecked ?? [])));
+  await until(deadline, async () => assertFindings(namespace, situation, "the page", await fromPage(namespace, situation.unchecked ?? [])));
 }
 
 for (const [namespace, situation] of chosen(broken)) {
