@@ -23,7 +23,6 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use bytes::Bytes;
 use coracle_auth::pki::{PkiError, files};
-use coracle_common::overlay::OverlayBackend;
 use coracle_storage::objects::Objects;
 use coracle_store::{Compare, Op, Store, Txn, WatchRequest, prefix_end};
 use serde::{Deserialize, Serialize};
