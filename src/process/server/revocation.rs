@@ -103,7 +103,7 @@ pub(crate) async fn unconfirmed_servers(cluster: &Cluster, revision: u64) -> Vec
 async fn key_states(cluster: &Cluster) -> Vec<(String, Option<KeyState>)> {
     let others = cluster.node.members().into_iter().filter(|member| member.id != cluster.node.id());
     let request = |member: coracle_raft::MemberState| async move {
-        let state = peering::state_of(cluster, member.id, &member.address).await.ok();
+        let state = peering::STATE.send(cluster.peers.to(member.id, &member.address)).await.ok();
         (member.name, state.map(|state| state.keys))
     };
     futures::future::join_all(others.map(request)).await

@@ -11,7 +11,6 @@ use coracle_apimachinery::status::Status;
 use coracle_apiserver::transport::protocols::{self, UnauthenticatedHandler};
 use coracle_common::endpoint::Endpoint;
 use coracle_common::routes;
-use coracle_http::server::respond;
 use coracle_network::announce::floating::Report;
 use coracle_raft::MemberState;
 use futures::future::FutureExt;

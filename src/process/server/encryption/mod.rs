@@ -115,7 +115,7 @@ fn conflict(why: impl Into<String>) -> Status {
 
 async fn check_servers(cluster: &Cluster) -> Result<(), Status> {
     for member in cluster.node.members().into_iter().filter(|member| member.id != cluster.node.id()) {
-        if peering::state_of(cluster, member.id, &member.address).await.is_err() {
+        if peering::STATE.send(cluster.peers.to(member.id, &member.address)).await.is_err() {
             return Err(conflict(format!(
                 "the server {} is not reachable: start it, or remove it with `coracle member remove`",
                 member.name

@@ -19,7 +19,6 @@ use coracle_auth::node_claims::{self, Proof};
 use coracle_auth::pki::{ClusterKeys, files, sign};
 use coracle_common::join::exchange::SessionBinding;
 use coracle_common::join::protocol::{AgentRequest, AgentResponse, ClusterSettings};
-use coracle_common::join::rejoin;
 use coracle_common::join::token::AGENT_USER;
 use coracle_common::routes::{self, Entrance};
 use coracle_http::places::network;
