@@ -13,7 +13,7 @@ use crate::configuration::is_agent;
 
 /// The name to use in place of `host_name`, including its ID. `None` for a possible copy, whose new host name is what keeps it from
 /// replacing a stopped original.
-pub(super) fn read(data_dir: &Path, host_name: &str) -> Option<String> {
+pub(crate) fn read(data_dir: &Path, host_name: &str) -> Option<String> {
     if !crate::configuration::is_member(data_dir) {
         return None;
     }
