@@ -77,7 +77,7 @@ impl Running {
             let stop = this.shutdown.clone();
             Box::pin(async move {
                 if stop.run_until_cancelled(migration::until_done(admin.cluster.node.store())).await.is_some() {
-                    rotation::run(admin, stop).await;
+                    Box::pin(rotation::run(admin, stop)).await;
                 }
             })
         });
