@@ -18,7 +18,7 @@ pub struct HelmArgs {
 
 impl HelmArgs {
     /// `None` when the controller is disabled. An image that cannot be pulled is reported by the charts that need it.
-    pub(crate) fn settings(&self, data_dir: &Path) -> Option<coracle_helm::Settings> {
+    pub(super) fn settings(&self, data_dir: &Path) -> Option<coracle_helm::Settings> {
         let image = self.helm_job_image.as_deref().map(str::trim).filter(|image| !image.is_empty());
         (!self.disable_helm_controller).then(|| coracle_helm::Settings {
             job_image: image.map(str::to_owned),

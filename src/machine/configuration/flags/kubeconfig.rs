@@ -5,7 +5,7 @@ use std::path::Path;
 use coracle_schema::text;
 
 /// `--write-kubeconfig-mode`: always octal.
-pub(crate) fn mode(text: &str) -> Result<u32, &'static str> {
+pub(super) fn mode(text: &str) -> Result<u32, &'static str> {
     u32::from_str_radix(text.strip_prefix("0o").unwrap_or(text), 8)
         .ok()
         .filter(|mode| mode & !0o777 == 0 && mode & 0o400 != 0)

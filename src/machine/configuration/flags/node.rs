@@ -336,7 +336,7 @@ pub(crate) fn is_manifest(data_dir: &std::path::Path, name: &str) -> bool {
 }
 
 /// The value of `--<flag>`, or what the file of `--<flag>-file` holds.
-pub(crate) fn secret(
+pub(super) fn secret(
     flag: &str,
     given: Option<&str>,
     file: Option<&std::path::Path>,

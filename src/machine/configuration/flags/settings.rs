@@ -30,7 +30,7 @@ impl Faults {
     }
 
     /// The folder that a flag names by an absolute path; a failure is noted.
-    pub(crate) fn folder(&mut self, flag: &str, given: Option<&Path>) -> Option<PathBuf> {
+    pub(super) fn folder(&mut self, flag: &str, given: Option<&Path>) -> Option<PathBuf> {
         let given = given?;
         let text = given.to_string_lossy();
         if !given.is_absolute() {
