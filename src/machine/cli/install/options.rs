@@ -14,6 +14,7 @@ use crate::configuration::Role;
 use crate::configuration::k3s::replaces_k3s;
 
 /// The flags that are not passed on to the service.
+#[cfg(test)]
 pub const OWN_FLAGS: [&str; 3] = [QUICKSTART, RESET, UNSET];
 const QUICKSTART: &str = "--quickstart";
 const RESET: &str = "--reset-settings";
