@@ -271,7 +271,7 @@ impl Client {
             if code.is_success() {
                 return Ok(body);
             }
-            let message = terminal::escape(&endpoint::message(&body));
+            let message = terminal::escape(endpoint::message(&body));
             Err(Refused { code: code.as_u16(), message }.into())
         };
         tokio::time::timeout(self.timeout, exchange).await.context(TIMED_OUT)?

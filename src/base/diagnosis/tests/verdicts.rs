@@ -146,3 +146,13 @@ fn an_observation_is_advice_unless_it_explains_a_failure() {
     let report = suspected(world.container("web-1", "Pending", pulling), &codes[..1]);
     assert_eq!(summary(&report), ["image-unavailable Deployment/web", "advice connection-dropped Deployment/web"]);
 }
+
+#[test]
+fn a_machine_without_evidence_is_unchecked_with_the_cause() {
+    let mut snapshot = crate::Snapshot::new(super::NOW, Some("shop"));
+    let evidence = serde_json::json!({"missing": [{"machine": "n2", "cause": "no response within 10 s"}]});
+    snapshot.add_evidence(serde_json::from_value(evidence).unwrap());
+    let gap = snapshot.diagnose().unchecked.pop().unwrap();
+    assert_eq!([gap.subject, gap.reason], ["the evidence of n2", "no response within 10 s"]);
+    assert_eq!(gap.objects, [coracle_common::findings::Reference::node("n2")]);
+}
