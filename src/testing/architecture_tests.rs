@@ -199,6 +199,13 @@ fn files_where(matches: impl Fn(&str) -> bool) -> Vec<String> {
     product().into_iter().filter(|(_, code)| matches(code)).map(|(path, _)| path).collect()
 }
 
+#[test]
+fn the_paths_of_own_routes_are_written_only_in_their_table() {
+    let has_path = |line: &str| !line.trim_start().starts_with("//") && line.contains("/coracle/v1");
+    let found = files_where(|code| code.lines().any(has_path));
+    assert_eq!(found, ["src/base/common/routes.rs"], "use an endpoint, or a constant of coracle_common::routes");
+}
+
 /// A semaphore serves in order of arrival, so one tenant or node can hold all its permits.
 #[test]
 fn each_semaphore_has_a_reason_not_to_be_a_fair_lane() {
