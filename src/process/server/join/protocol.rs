@@ -30,7 +30,8 @@ pub struct ServerRequest {
     /// The addresses of its `--node-external-ip`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub external: Vec<SocketAddr>,
-    /// Whether it has `--witness`.
+    /// Whether it has `--witness`. The default lets an earlier binary get as far as the refusal of its version.
+    #[serde(default)]
     pub is_witness: bool,
 }
 
