@@ -204,7 +204,7 @@ pub const PEER: Target = Target {
         "\x01\x00",
         "\x02\x01\x00\x00\x00",
         "\x7f\x7f\x7f\x7f\x7f\x7f\x7f\x7f",
-        "{\"cluster\":1,\"to\":2,\"address\":\"\"}",
+        r#"{"cluster":1,"to":2,"address":"","summary":{"records":{},"extent":{"term":1,"last":[1,1]},"leads":true}}"#,
     ],
     shapes: &[],
 };
