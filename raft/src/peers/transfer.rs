@@ -104,9 +104,11 @@ pub(crate) async fn receive(peer: u64, mut body: Incoming, path: &Path) -> io::R
             tracing::info!(peer, bytes = partial.length(), total, "receiving a snapshot");
         }
     }
-    if partial.append_async(piece.freeze()).await?.length() < total {
+    let partial = partial.append_async(piece.freeze()).await?;
+    if partial.length() < total {
         return Err(cut_short());
     }
+    partial.close_async().await?;
     let path = path.to_path_buf();
     let file = coracle_tasks::spawn_blocking(move || Reader::open(&path).map(|reader| reader.file));
     Ok((vote, file.await.map_err(io::Error::other)?.map_err(io::Error::other)?))

@@ -7,9 +7,11 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 
 /// Bytes after which a sync begins. About twice as many are unwritten at most.
@@ -40,20 +42,28 @@ impl From<ReceiveError> for io::Error {
     }
 }
 
-/// The hash of a file's first bytes and their number. With it, the next request of a transfer need not read them again.
-#[derive(Clone)]
+/// What one request of a transfer leaves to the next, which then need not read the file again.
+#[derive(Clone, Default)]
 pub struct Checkpoint {
+    written: Hashed,
+    /// The next request waits for this sync, so that a file has one at a time and gets no name before its outcome is known.
+    syncing: Arc<Mutex<Option<JoinHandle<io::Result<()>>>>>,
+}
+
+/// The hash of a file's first bytes and their number.
+#[derive(Clone)]
+struct Hashed {
     hash: Context,
     length: u64,
 }
 
-impl Default for Checkpoint {
+impl Default for Hashed {
     fn default() -> Self {
         Self { hash: Context::new(&SHA256), length: 0 }
     }
 }
 
-impl Write for Checkpoint {
+impl Write for Hashed {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.hash.update(bytes);
         self.length += bytes.len() as u64;
@@ -71,8 +81,7 @@ pub struct PartialFile {
     path: PathBuf,
     /// The size of the whole file, if the sender has announced it.
     size: Option<u64>,
-    written: Checkpoint,
-    syncing: Option<JoinHandle<io::Result<()>>>,
+    state: Checkpoint,
 }
 
 impl PartialFile {
@@ -91,13 +100,12 @@ impl PartialFile {
     /// The file cannot be read.
     pub fn resume(file: File, path: &Path, size: Option<u64>, known: Option<Checkpoint>) -> io::Result<Self> {
         let length = file.metadata()?.len();
-        let mut partial = Self { file, path: path.to_owned(), size, written: Checkpoint::default(), syncing: None };
+        let mut partial = Self { file, path: path.to_owned(), size, state: known.unwrap_or_default() };
         if size.is_some_and(|size| length > size) {
             partial.restart()?;
-        } else if let Some(known) = known.filter(|known| known.length == length) {
-            partial.written = known;
-        } else if length > 0 {
-            io::copy(&mut BufReader::with_capacity(READ_BUFFER, &partial.file), &mut partial.written)?;
+        } else if partial.length() != length {
+            partial.state.written = Hashed::default();
+            io::copy(&mut BufReader::with_capacity(READ_BUFFER, &partial.file), &mut partial.state.written)?;
         }
         Ok(partial)
     }
@@ -118,17 +126,17 @@ impl PartialFile {
 
     /// The bytes so far, which is the offset at which the sender must continue.
     pub fn length(&self) -> u64 {
-        self.written.length
+        self.state.written.length
     }
 
     /// What [`Self::open`] needs to continue without reading the file.
     pub fn checkpoint(&self) -> Checkpoint {
-        self.written.clone()
+        self.state.clone()
     }
 
     /// The hash of the bytes so far, in hexadecimal digits.
     pub fn sha256(&self) -> String {
-        hex::encode(self.written.hash.clone().finish())
+        hex::encode(self.state.written.hash.clone().finish())
     }
 
     /// Drops the content.
@@ -137,7 +145,7 @@ impl PartialFile {
     /// The file cannot be emptied.
     pub fn restart(&mut self) -> io::Result<()> {
         self.file.set_len(0)?;
-        self.written = Checkpoint::default();
+        self.state.written = Hashed::default();
         Ok(())
     }
 
@@ -155,11 +163,12 @@ impl PartialFile {
             let _ = self.file.set_len(before);
             return Err(error.into());
         }
-        self.written.write_all(bytes)?;
+        self.state.written.write_all(bytes)?;
         if self.length() / SYNC_STEP > before / SYNC_STEP {
             self.await_sync()?;
             let file = self.file.try_clone()?;
-            self.syncing = Some(thread::Builder::new().name("receive-sync".to_owned()).spawn(move || sync(&file))?);
+            let syncing = thread::Builder::new().name("receive-sync".to_owned()).spawn(move || sync(&file))?;
+            *self.state.syncing.lock() = Some(syncing);
         }
         Ok(())
     }
@@ -170,6 +179,15 @@ impl PartialFile {
     /// As [`Self::append`].
     pub async fn append_async(mut self, bytes: Bytes) -> Result<Self, ReceiveError> {
         coracle_tasks::spawn_blocking(move || self.append(&bytes).map(|()| self)).await.map_err(io::Error::other)?
+    }
+
+    /// Ends a transfer whose caller verifies and names the file. The kernel reports a failed sync only once, so the caller's own sync
+    /// would succeed after one that began here.
+    ///
+    /// # Errors
+    /// A sync has failed, and the file is empty.
+    pub async fn close_async(mut self) -> io::Result<()> {
+        coracle_tasks::spawn_blocking(move || self.await_sync()).await.map_err(io::Error::other)?
     }
 
     /// Checks that the file is whole and has this hash, given in hexadecimal digits.
@@ -210,7 +228,7 @@ impl PartialFile {
     }
 
     fn await_sync(&mut self) -> io::Result<()> {
-        let Some(syncing) = self.syncing.take() else { return Ok(()) };
+        let Some(syncing) = self.state.syncing.lock().take() else { return Ok(()) };
         let synced = syncing.join().unwrap_or_else(|_| Err(io::Error::other("the thread that syncs has panicked")));
         synced.or_else(|error| self.restart().and(Err(error)))
     }
@@ -311,19 +329,41 @@ mod tests {
         let (_folder, path) = left("stale");
         let half = Bytes::from(vec![7; SYNC_STEP as usize / 2]);
         let first = PartialFile::create_async(&path, None).await.unwrap().append_async(half.clone()).await.unwrap();
-        assert!(first.syncing.is_none());
+        assert!(first.state.syncing.lock().is_none());
         let second = PartialFile::open(&path, None, Some(first.checkpoint())).unwrap();
         let mut second = second.append_async(half).await.unwrap();
-        assert!(second.syncing.is_some());
+        assert!(second.state.syncing.lock().is_some());
         second.await_sync().unwrap();
         assert_eq!(second.length(), SYNC_STEP);
+    }
+
+    fn fail_sync(partial: &PartialFile) {
+        *partial.state.syncing.lock() = Some(thread::spawn(|| Err(io::ErrorKind::StorageFull.into())));
+    }
+
+    #[test]
+    fn the_failed_sync_of_an_earlier_request_keeps_a_file_from_its_name() {
+        let (folder, path) = left("abc");
+        let first = PartialFile::open(&path, None, None).unwrap();
+        fail_sync(&first);
+        let error = finish(PartialFile::open(&path, None, Some(first.checkpoint())).unwrap(), ABC).unwrap_err();
+        assert_eq!(io::Error::from(error).kind(), io::ErrorKind::StorageFull);
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+    }
+
+    #[tokio::test]
+    async fn closing_reports_a_failed_sync() {
+        let (_folder, path) = left("abc");
+        let partial = PartialFile::open(&path, None, None).unwrap();
+        fail_sync(&partial);
+        assert_eq!(partial.close_async().await.unwrap_err().kind(), io::ErrorKind::StorageFull);
     }
 
     #[test]
     fn a_failed_sync_starts_the_file_over() {
         let (_folder, path) = left("abc");
         let mut partial = PartialFile::open(&path, None, None).unwrap();
-        partial.syncing = Some(thread::spawn(|| Err(io::ErrorKind::StorageFull.into())));
+        fail_sync(&partial);
         let error = partial.append(&vec![0; SYNC_STEP as usize]).unwrap_err();
         assert_eq!(io::Error::from(error).kind(), io::ErrorKind::StorageFull);
         assert_eq!(partial.length(), 0);

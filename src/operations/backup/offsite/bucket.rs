@@ -164,7 +164,7 @@ impl Bucket {
             ensure!(!bytes.is_empty(), "{} is truncated", self.url(name));
             file = file.append_async(bytes).await.with_context(written)?;
         }
-        Ok(())
+        file.close_async().await.with_context(written)
     }
 
     /// The copies directly in the folder whose names begin with `prefix`, by date. Other objects are omitted.
