@@ -1,16 +1,19 @@
 //! The binaries that a machine holds, in files that are named by their digests. A file gets that name only after it was verified.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
-use coracle_common::partial_file::{Checkpoint, PartialFile};
+use coracle_common::partial_file::{Checkpoint, PartialFile, ReceiveError};
 use coracle_common::upgrade::release::Binary;
 use parking_lot::Mutex;
 use ring::digest::{self, SHA256};
+
+/// Bytes that are copied at once.
+const BUFFER: usize = 64 << 10;
 
 /// `DATA/server/upgrade/binaries`.
 #[derive(Clone)]
@@ -58,8 +61,8 @@ impl Binaries {
     pub fn import(&self, binary: &Binary, source: impl Read) -> anyhow::Result<()> {
         let path = self.path(binary).with_extension(format!("{}.part", std::process::id()));
         let mut file = self.open(&path, binary, None)?;
-        let copied = file.restart().map_err(Into::into).and_then(|()| copy_verified(binary, source, &mut file));
-        copied.inspect_err(|_| drop(fs::remove_file(&path)))?;
+        let copied = file.restart().and_then(|()| io::copy(&mut BufReader::with_capacity(BUFFER, source), &mut file));
+        copied.inspect_err(|_| drop(fs::remove_file(&path))).with_context(|| self.storing(binary))?;
         self.finish(file, binary)
     }
 
@@ -76,7 +79,11 @@ impl Binaries {
         let known = self.appended.lock().take().and_then(|(last, known)| (last == path).then_some(known));
         let mut file = self.open(&path, binary, known)?;
         coracle_common::room::check(&self.directory, binary.size.saturating_sub(offset))?;
-        let written = file.append(bytes).inspect_err(|_| drop(fs::remove_file(&path)));
+        let written = file.append(bytes);
+        // After a failure of the disk, the transfer resumes from what has arrived.
+        if matches!(written, Err(ReceiveError::TooLarge { .. })) {
+            let _ = fs::remove_file(&path);
+        }
         written.with_context(|| format!("write {}", path.display()))?;
         if file.length() == binary.size {
             return self.finish(file, binary);
@@ -115,9 +122,12 @@ impl Binaries {
     }
 
     fn finish(&self, file: PartialFile, binary: &Binary) -> anyhow::Result<()> {
-        let path = self.path(binary);
-        let finished = file.finish(&binary.sha256, &path, |from, to| fs::rename(from, to));
-        finished.with_context(|| format!("store the binary that release.json describes as {}", path.display()))
+        let finished = file.finish(&binary.sha256, &self.path(binary), |from, to| fs::rename(from, to));
+        finished.with_context(|| self.storing(binary))
+    }
+
+    fn storing(&self, binary: &Binary) -> String {
+        format!("store the binary that release.json describes as {}", self.path(binary).display())
     }
 }
 
@@ -138,7 +148,7 @@ pub fn copy_verified(binary: &Binary, source: impl Read, sink: impl Write) -> an
 /// # Errors
 /// Reading or writing has failed.
 pub fn measure(mut source: impl Read, mut sink: impl Write) -> io::Result<Binary> {
-    let (mut digest, mut size, mut buffer) = (digest::Context::new(&SHA256), 0, vec![0; 64 << 10]);
+    let (mut digest, mut size, mut buffer) = (digest::Context::new(&SHA256), 0, vec![0; BUFFER]);
     loop {
         let length = match source.read(&mut buffer) {
             Ok(0) => return Ok(Binary { sha256: hex::encode(digest.finish()), size }),
@@ -179,7 +189,7 @@ mod tests {
     #[test]
     fn other_content_is_refused_and_leaves_nothing() {
         let (_dir, binaries, binary) = set_up();
-        let refusal = |source: &mut dyn Read| binaries.import(&binary, source).unwrap_err().to_string();
+        let refusal = |source: &mut dyn Read| format!("{:#}", binaries.import(&binary, source).unwrap_err());
         assert!(refusal(&mut &b"prog"[..]).contains("truncated"));
         assert!(refusal(&mut &b"pr0gram"[..]).contains("SHA-256"));
         assert!(refusal(&mut io::repeat(0)).contains("larger"));

@@ -92,7 +92,7 @@ fn only_a_signed_release_is_installed_and_one_that_crashes_is_taken_back() {
     assert_has(&upgrade(host, &[&foreign, "--public-key", &stranger.key_file()]).unwrap_err(), "with its own key");
     let changed = publisher.broken("0.4.0", "exit 1");
     std::fs::write(Publisher::binary_of(&changed), "other").unwrap();
-    assert_has(&upgrade(host, &[&changed]).unwrap_err(), "the binary is truncated");
+    assert_has(&upgrade(host, &[&changed]).unwrap_err(), "the file is truncated");
     let proxied = cluster.kubectl(0, &["get", "--raw", "/api/v1/nodes/s1/proxy/coracle/upgrade"]);
     assert_has(&proxied.unwrap_err(), "only `coracle upgrade` may");
     let release = publisher.release("0.2.0");
