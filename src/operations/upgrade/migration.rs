@@ -85,7 +85,8 @@ pub async fn until_done(store: &Store) {
     }
 }
 
-fn is_done(store: &Store) -> bool {
+/// Whether this store has a version that this binary serves.
+pub fn is_done(store: &Store) -> bool {
     Record::read(store).is_ok_and(|(record, _)| record.version >= TARGET)
 }
 

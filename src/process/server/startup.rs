@@ -251,7 +251,8 @@ pub async fn follow_membership(
             if act_on(now, &findings, &api, &restart) {
                 return;
             }
-            if now == MembershipStatus::Member {
+            // Before the migration, only `open_api` may open it.
+            if now == MembershipStatus::Member && migration::is_done(cluster.node.store()) {
                 api.open();
             }
         }
