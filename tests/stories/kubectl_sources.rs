@@ -152,6 +152,8 @@ fn the_kubectl_of_the_previous_release_is_used_while_the_registry_is_unreachable
     let machine = Machine::new("http://127.0.0.1:5000");
     let previous = machine.path("data/bin/kubectl-v1.35.4");
     run(Command::new("install").args(["-D", "/usr/bin/printenv"]).arg(previous));
+    // A plug-in whose name sorts later is no kubectl.
+    run(Command::new("install").arg("/usr/bin/false").arg(machine.path("data/bin/kubectl-view_secret")));
     let tries_to_fetch = || assert_ran(machine.kubectl(&[], &binary())).contains("failed to fetch");
     assert_eq!([tries_to_fetch(), tries_to_fetch()], [true, false]);
     run(Command::new("touch").args(["-d", "2 hours ago"]).arg(machine.path("data/bin/.kubectl-download/failure")));

@@ -81,10 +81,7 @@ pub(super) fn provide(data_dir: &Path) -> anyhow::Result<PathBuf> {
 /// The kubectl that another release has fetched.
 fn fetched_earlier(directory: &Path) -> Option<PathBuf> {
     let entries = fs::read_dir(directory).ok()?.flatten();
-    entries
-        .filter(|entry| entry.file_name().to_string_lossy().starts_with(FETCHED_PREFIX))
-        .map(|entry| entry.path())
-        .max()
+    entries.filter(|entry| entry.file_name().to_str().is_some_and(is_fetched)).map(|entry| entry.path()).max()
 }
 
 fn is_recent(file: &Path) -> bool {
