@@ -56,11 +56,11 @@ fn a_migration_needs_room_for_its_snapshot_and_brings_the_newer_api() {
 /// The previous release keeps the archive's version for a day, so it stands in for the binary that wrote it.
 #[test]
 #[ignore = "needs the binary of the last release in PREVIOUS_BIN: tests/run previous-release"]
-fn three_servers_are_migrated_only_when_all_have_this_binary() {
+fn servers_are_migrated_only_when_all_have_this_binary_or_are_removed() {
     let (archive, mut cluster) = (unpack(&archive_directory().join(ARCHIVE)), Cluster::empty());
     let saved = tempfile::tempdir().unwrap();
     let flag = format!("--snapshot-dir={}", saved.path().display());
-    let servers = [Role::Server; 3].map(|role| cluster.add(role, &[NO_AGENT, &flag]));
+    let servers = [Role::Server; 4].map(|role| cluster.add(role, &[NO_AGENT, &flag]));
     copy_data_directory(&cluster, &archive.path().join("stopped"));
     for server in servers {
         cluster.hosts[server].program = Some(previous_binary());
@@ -75,19 +75,27 @@ fn three_servers_are_migrated_only_when_all_have_this_binary() {
     assert!(log.contains("still has an earlier binary: stop all servers"), "{log}");
     assert_eq!(cluster_version(&cluster), VERSION);
 
-    for server in [0, 1] {
+    for server in [0, 1, 3] {
         cluster.hosts[server].stop();
         cluster.hosts[server].program = None;
     }
-    cluster.start(1);
-    cluster.start(2);
-    assert_eventually!(120, "the majority waits for the first server", {
-        let log = cluster.hosts[1].log();
-        if log.contains("start s1 with this release") { Ok(()) } else { Err(log) }
-    });
-    assert_eq!(snapshots(saved.path()), [] as [PathBuf; 0]);
+    let waits_for = |cluster: &Cluster, name: &str| {
+        assert_eventually!(120, format!("the majority waits for {name}"), {
+            let log = cluster.hosts[1].log();
+            if log.contains(&format!("start {name} with this release")) { Ok(()) } else { Err(log) }
+        });
+        assert_eq!(snapshots(saved.path()), [] as [PathBuf; 0]);
+    };
+    for server in [1, 2, 3] {
+        cluster.start(server);
+    }
+    waits_for(&cluster, "s1");
+    cluster.hosts[3].kill9();
     cluster.start(0);
-    for server in servers {
+    waits_for(&cluster, "s4");
+    // The API is still closed.
+    assert_eventually!(60, "the dead server is removed", cluster.hosts[1].coracle(&["member", "remove", "s4"]));
+    for server in [0, 1, 2] {
         cluster.wait_ready(server);
     }
     compare(&cluster, &recorded(archive.path(), "stopped"));
