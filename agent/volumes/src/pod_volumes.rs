@@ -238,7 +238,7 @@ impl PodVolumes {
             return Ok(Record::Projection(projection.in_memory(volume.config_map.is_none())));
         }
         if let Some(mut source) = volume.host_path.clone() {
-            source.path = super::k3s_paths::resolve(host, source.path)?;
+            source.path = super::k3s_paths::resolve_in(host, containers::namespace(pod), source.path)?;
             // A link that replaces a directory while restic reads it must not lead to the Job's credentials.
             let is_live = containers::namespace(pod) == OPERATIONS_NAMESPACE && volume.name.starts_with(LIVE_PREFIX);
             let options = if is_live { vec!["nosymfollow".to_owned(), "nodev".to_owned()] } else { Vec::new() };
