@@ -41,7 +41,7 @@
 //! | [`client`] | requests, watches and shared caches: one client for all | `client-go` |
 //! | [`reading`] | results of scans, and the objects that cannot be decoded | |
 //! | [`quarantine`] | sets aside objects whose processing ends the process or exceeds its [`budget`] | |
-//! | [`defaults`] | wider defaults that only new clusters get | |
+//! | [`defaults`] | the switches of a cluster | |
 //! | [`kubernetes`] | the version of Kubernetes | `component-base/version` |
 //! | [`statusz`] | the page `/statusz` | `apiserver/pkg/server/statusz` |
 //! | [`release`] | which release this binary is, and the cluster versions that it supports | |
