@@ -19,6 +19,9 @@ pub const STATE: &str = "state";
 pub const GRANTS: &str = "grants";
 /// The key of a [`Status`], and of the [`State`].
 pub(crate) const STATUS: &str = "status";
+/// The key under which earlier releases stored the location of a repository that needs a repair. Their [`STATUS`] may lack that
+/// need. The next write of the [`State`] removes the key, because [`STATE_MANAGER`] owns it.
+const NEEDS_REPAIR: &str = "needs-repair";
 /// The field manager of the ConfigMaps with a [`STATUS`].
 pub(crate) const STATE_MANAGER: &str = "coracle-volumes";
 const ORDER: &str = "order";
@@ -332,7 +335,9 @@ impl Operation {
 
 impl State {
     pub fn of(map: &ConfigMap) -> Self {
-        decode(map, STATUS).unwrap_or_default()
+        let mut state: Self = decode(map, STATUS).unwrap_or_default();
+        state.needs_repair |= decode::<String>(map, NEEDS_REPAIR).is_some_and(|location| location == state.location);
+        state
     }
 
     /// The fields of its ConfigMap.
@@ -365,6 +370,14 @@ pub(crate) fn decode<T: DeserializeOwned>(map: &ConfigMap, key: &str) -> Option<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_need_for_a_repair_is_read_from_its_former_key() {
+        for (damaged, expected) in [(r#""/a""#, true), (r#""/b""#, false), ("null", false)] {
+            let map = json!({"data": {"status": r#"{"location":"/a"}"#, "needs-repair": damaged}});
+            assert_eq!(State::of(&serde_json::from_value(map).unwrap()).needs_repair, expected, "{damaged}");
+        }
+    }
 
     #[test]
     fn an_order_is_read_from_both_keys() {
