@@ -184,6 +184,7 @@ impl RemoteImages {
         if !gone.is_empty() {
             let left: BTreeSet<String> = self.list().await?.iter().flat_map(repositories).gather();
             let is_needed = |name: &str| left.contains(name) || !gone.contains(name);
+            // Earlier releases wrote entries under the names of gateways.
             self.change_access(|access| {
                 access.retain(|name, _| is_needed(Gateway::cluster_name(name).unwrap_or(name)))
             })?;

@@ -232,7 +232,7 @@ impl Api {
         let mut remains = Vec::new();
         if !purged.missing_nodes.is_empty() {
             let nodes = terminal::excerpt(&purged.missing_nodes.join(", "));
-            remains.push(format!("these nodes are away, failed or run an older release, and may keep logs: {nodes}"));
+            remains.push(format!("these nodes are away or have failed, and may keep logs: {nodes}"));
         }
         if !terminating.items.is_empty() {
             remains.push(format!("these pods are still terminating: {}", pod_names(&terminating)));

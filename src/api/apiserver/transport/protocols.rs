@@ -28,7 +28,7 @@ pub const CALLBACK: &[u8] = b"coracle-callback/1";
 pub const LINK: &[u8] = b"coracle-link/1";
 /// Datagrams between nodes.
 pub const RELAY: &[u8] = b"coracle-relay/1";
-/// The tunnel of a metered agent, which offers [`LINK`] too.
+/// The tunnel of a metered agent. One of the previous release offers [`LINK`] too, so this must be preferred.
 pub const METERED_LINK: &[u8] = coracle_common::link::METERED_ALPN;
 /// What TLS offers beside HTTP, in the order of preference.
 pub const ALL: [&[u8]; 5] = [PEER, CALLBACK, METERED_LINK, LINK, RELAY];

@@ -186,7 +186,6 @@ pub fn carried(mut all: BTreeMap<String, String>) -> BTreeMap<String, String> {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]
