@@ -25,7 +25,7 @@ const { Namespace, until } = require("./namespace.cjs");
  * @property {Expected} [first] the first problem
  * @property {[code: string, object: string][]} [others] the further problems; without it there must be none
  * @property {Expected} [advice] the only finding of a situation that is just a risk
- * @property {string[]} [unchecked] the subjects that cannot be checked; without it there must be none
+ * @property {string[]} [unchecked] the only subjects that may be unchecked, as a dead node is until the failover removes its pods
  * @property {string[]} [reached] arguments of `kubectl wait` for the state that a healthy situation is about
  */
 
@@ -76,11 +76,11 @@ after(async () => {
 });
 
 /** The findings of the command, problems first, in the form of `fromPage`. */
-function fromCommand({ name }, expectedGaps) {
+function fromCommand({ name }, allowedGaps) {
   const { status, stdout, stderr } = spawnSync(process.env.CORACLE_BIN, ["status", "-n", name, "-o", "json", "--data-dir", path.join(HOSTS, "s1/data")], { encoding: "utf8" });
   assert.match(stdout, /^\{/, stderr);
   const { problems, advice = [], unchecked = [] } = JSON.parse(stdout);
-  assert.deepEqual(unchecked.map(({ subject }) => subject), expectedGaps, JSON.stringify(unchecked));
+  assert.deepEqual(unchecked.filter(({ subject }) => !allowedGaps.includes(subject)), []);
   assert.equal(status !== 0, problems.length > 0, `exit code ${status} with ${problems.length} problems`);
   const brief = (isAdvice) => ({ code, object, what, remedy }) => {
     assert.notEqual(remedy, "", what);
@@ -90,7 +90,7 @@ function fromCommand({ name }, expectedGaps) {
 }
 
 /** The findings in the Applications view, once it shows a report. */
-async function fromPage({ name }, expectedGaps) {
+async function fromPage({ name }, allowedGaps) {
   const previous = await page.evaluateHandle(() => document.querySelector("main .slot"));
   // As a link does: loading the page anew for each situation would take most of the time.
   const follow = (href) => {
@@ -102,7 +102,7 @@ async function fromPage({ name }, expectedGaps) {
   await page.waitForFunction((element) => !element?.isConnected, previous);
   assert.equal(response.status(), 200);
   const { findings = [], unchecked = [] } = await response.json();
-  assert.deepEqual(unchecked.map(({ subject }) => subject), expectedGaps, JSON.stringify(unchecked));
+  assert.deepEqual(unchecked.filter(({ subject }) => !allowedGaps.includes(subject)), []);
   await page.locator("main .slot").first().waitFor({ state: "attached" });
   if (findings.length) await page.locator("main [data-code]").first().waitFor();
   assert.deepEqual(page.faults.splice(0), []);

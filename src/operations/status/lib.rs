@@ -61,6 +61,8 @@ pub struct Server {
     pub evidence: evidence::Responses,
     /// Whether it runs pods.
     pub has_node: bool,
+    /// Whether it only votes, so that no node connects to it.
+    pub is_witness: bool,
     /// The port of its API.
     pub port: u16,
     /// The address ranges of pods and Services.

@@ -33,10 +33,10 @@ pub async fn diagnose(server: &Server) -> (Report, Option<Overview>) {
 async fn run(server: &Server, turn: Turn) -> (Report, Option<Overview>) {
     let objects = server.objects();
     let own_node = server.has_node.then(|| server.name.clone());
-    let responses = server.evidence.clone();
+    let shared = server.clone();
     let read = in_background(move || {
         let (mut snapshot, own) = read(&objects, own_node.as_deref())?;
-        snapshot.add_evidence(crate::evidence::current(&responses, None));
+        snapshot.add_evidence(crate::evidence::current(&shared, None));
         Ok((snapshot.probes(), snapshot, own, turn))
     });
     let (probes, mut snapshot, own, turn) = match read.await {

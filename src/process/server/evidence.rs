@@ -53,7 +53,7 @@ async fn of_cluster(admin: Arc<Admin>, namespace: Option<String>) -> Result<Resp
         return Err(Status::bad_request(message));
     }
     refresh(&admin, Probes::Fresh).await;
-    let merge = move || encoded(evidence::current(&admin.evidence, namespace.as_deref()), CLUSTER_BYTES);
+    let merge = move || encoded(evidence::current(&admin.for_status(), namespace.as_deref()), CLUSTER_BYTES);
     coracle_tasks::spawn_blocking(merge).await.map_err(Status::internal)
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::agents::node_is;
 use super::hosts::{Cluster, Role};
@@ -75,5 +75,10 @@ fn evidence_reaches_only_its_tenant_and_a_silent_node_delays_it_once() {
         let is_named = matches!(reason, Some("no response within 10 s" | "it is not connected to this server"));
         if is_named { Ok(()) } else { Err(text) }
     });
-    assert_eq!(evidence(&cluster, "/bank", &["--as=jane"]).unwrap()["missing"][0]["machine"], "a1");
+    let missing = || evidence(&cluster, "/bank", &["--as=jane"]).unwrap()["missing"].take();
+    assert_eq!(missing(), Value::Null, "the tenant has no pod on that node");
+    let on_node = r#"--overrides={"spec": {"nodeName": "a1"}}"#;
+    cluster.kubectl(0, &["run", "teller", "-n", "bank", "--image=coracle.local/hello", on_node]).unwrap();
+    let cause = "it is unavailable, and an administrator's `coracle status` shows why";
+    assert_eq!(missing(), json!([{"machine": "a1", "cause": cause}]));
 }

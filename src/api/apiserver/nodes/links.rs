@@ -122,12 +122,6 @@ impl NodeLinks {
         names
     }
 
-    /// Names of the nodes that have lost their tunnel.
-    pub fn lost(&self) -> Vec<String> {
-        let nodes = self.inner.nodes.read();
-        self.inner.latest.read().keys().filter(|name| !nodes.contains_key(*name)).cloned().collect()
-    }
-
     /// Changes when a node can be reached from now on, or no longer.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {

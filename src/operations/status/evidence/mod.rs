@@ -4,13 +4,14 @@
 
 mod responses;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::kubernetes::BUILD_SUFFIX;
 use coracle_apimachinery::{metered, scan};
 use coracle_common::endpoint::{CallError, Endpoint};
-use coracle_common::evidence::{Collected, Evidence, MACHINE_BYTES, Observer};
+use coracle_common::evidence::{Collected, Evidence, MACHINE_BYTES, Missing, Observer};
 use coracle_common::routes;
 use coracle_storage::objects::Objects;
 use futures::FutureExt;
@@ -22,6 +23,10 @@ use responses::{Machine, Request, Response};
 use crate::Server;
 use crate::network::Probes;
 
+/// The machines that are named as missing.
+const MISSING_MAX: usize = 20;
+/// The real cause may contain addresses, and the text of a machine.
+const TENANT_CAUSE: &str = "it is unavailable, and an administrator's `coracle status` shows why";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const OF_NODE: Endpoint<(), Evidence> =
     Endpoint::new(routes::NODE_EVIDENCE).within(REQUEST_TIMEOUT).limit(MACHINE_BYTES);
@@ -35,7 +40,12 @@ pub type ServerRequest = Arc<dyn Fn(u64) -> BoxFuture<'static, Result<Evidence, 
 /// Requests the evidence that is outdated, and waits a short time for it.
 pub async fn refresh(server: &Server, of_server: ServerRequest, probes: Probes) {
     let servers = server.node.members().into_iter().map(|member| Machine::Server(member.name, member.id));
-    let nodes = server.links.names().into_iter().chain(server.links.lost()).map(Machine::Node);
+    let mut nodes = BTreeSet::from_iter(server.links.names());
+    if !server.is_witness {
+        let objects = server.objects();
+        nodes.extend(coracle_tasks::spawn_blocking(move || expected_nodes(&objects)).await.unwrap_or_default());
+    }
+    let nodes = nodes.into_iter().map(Machine::Node);
     let shared = Arc::new(server.clone());
     let request: Request = Arc::new(move |machine| match machine {
         Machine::Node(name) => of_node(shared.clone(), name).boxed(),
@@ -44,16 +54,48 @@ pub async fn refresh(server: &Server, of_server: ServerRequest, probes: Probes) 
     server.evidence.refresh(servers.chain(nodes).collect(), request, probes).await;
 }
 
+/// The nodes that should have a link. Other programs register Nodes too, and never open one.
+fn expected_nodes(objects: &Objects) -> Vec<String> {
+    let mut names = Vec::new();
+    let read = objects.scan("", "nodes", "").raw(|node| {
+        let version = scan::text(node.json, &["status", "nodeInfo", "kubeletVersion"]);
+        names.extend(version.filter(|version| version.ends_with(BUILD_SUFFIX)).map(|_| node.name.to_owned()));
+        Ok(())
+    });
+    // The diagnosis itself reports the Nodes that cannot be read.
+    read.map(|read| read.with(names).skip_unreadable()).unwrap_or_default()
+}
+
 /// The evidence of one namespace or of all, as of the last [`refresh`]. It decodes the response of every machine, so it blocks.
-pub fn current(responses: &Responses, namespace: Option<&str>) -> Evidence {
+pub fn current(server: &Server, namespace: Option<&str>) -> Evidence {
     let quoted = namespace.map(|name| format!("\"{name}\"")).unwrap_or_default();
     let mut collected = Collected::default();
-    for json in responses.current().iter().filter(|json| json.contains(&quoted)) {
+    for json in server.evidence.current().iter().filter(|json| json.contains(&quoted)) {
         let mut evidence: Evidence = serde_json::from_str(json).unwrap_or_default();
         evidence.restrict(namespace);
         collected.add(evidence);
     }
-    Evidence { missing: responses.missing(), ..collected.into_evidence() }
+    let mut missing = server.evidence.missing();
+    if let Some(namespace) = namespace.filter(|_| !missing.is_empty()) {
+        missing = for_tenant(&server.objects(), namespace, missing);
+    }
+    missing.truncate(MISSING_MAX);
+    Evidence { missing, ..collected.into_evidence() }
+}
+
+/// Keeps the nodes of the namespace's unfinished pods, whose names its users can read in those pods.
+fn for_tenant(objects: &Objects, namespace: &str, missing: Vec<Missing>) -> Vec<Missing> {
+    let mut machines = BTreeSet::from_iter(missing.into_iter().map(|missing| missing.machine));
+    let mut shown = Vec::new();
+    let read = objects.scan("", "pods", namespace).raw(|pod| {
+        if !matches!(scan::text(pod.json, &["status", "phase"]).as_deref(), Some("Succeeded" | "Failed")) {
+            let machine = scan::text(pod.json, &["spec", "nodeName"]).and_then(|node| machines.take(&*node));
+            shown.extend(machine.map(|machine| Missing { machine, cause: TENANT_CAUSE.to_owned() }));
+        }
+        Ok(())
+    });
+    // The diagnosis itself reports the pods that cannot be read.
+    read.map(|read| read.with(shown).skip_unreadable()).unwrap_or_default()
 }
 
 async fn of_node(server: Arc<Server>, name: String) -> Response {
@@ -100,6 +142,37 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn evidence_is_expected_of_each_registered_node_of_coracle() {
+        let mut world = World::new();
+        for (name, version) in [("a1", format!("v1.35.4{BUILD_SUFFIX}")), ("virtual", "v1.35.4".to_owned())] {
+            let status = json!({"nodeInfo": {"kubeletVersion": version}});
+            world.put("", "nodes", json!({"metadata": {"name": name}, "status": status}));
+        }
+        assert_eq!(expected_nodes(&world.objects), ["a1"]);
+    }
+
+    #[test]
+    fn a_tenant_learns_only_which_nodes_of_its_pods_are_missing() {
+        let mut world = World::new();
+        for (namespace, name, node, phase) in [
+            ("shop", "web-1", "a1", "Running"),
+            ("shop", "web-2", "a1", "Running"),
+            ("shop", "job", "a2", "Succeeded"),
+            ("bank", "web", "a3", "Running"),
+        ] {
+            let metadata = json!({"namespace": namespace, "name": name});
+            world.put(
+                "",
+                "pods",
+                json!({"metadata": metadata, "spec": {"nodeName": node}, "status": {"phase": phase}}),
+            );
+        }
+        let missing = |machine: &str, cause: &str| Missing { machine: machine.to_owned(), cause: cause.to_owned() };
+        let all = ["a1", "a2", "a3", "s1"].map(|machine| missing(machine, "10.0.0.1 refuses"));
+        assert_eq!(for_tenant(&world.objects, "shop", all.into()), [missing("a1", TENANT_CAUSE)]);
+    }
 
     #[test]
     fn a_node_is_believed_only_about_what_it_can_observe() {

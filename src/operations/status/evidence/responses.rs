@@ -20,8 +20,6 @@ const GRACE: Duration = Duration::from_secs(60);
 /// Bytes of all responses. One of ordinary size is kept even beyond that, so that large ones displace no other.
 const TOTAL_BYTES: usize = 16 << 20;
 const ORDINARY_BYTES: usize = 8 << 10;
-/// The machines that are named as missing.
-const MISSING_MAX: usize = 20;
 
 /// A machine that has evidence.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -122,8 +120,10 @@ impl Responses {
             let awaited = (slot.is_pending && slot.json.is_none()).then_some("it has not responded yet");
             causes.extend(slot.failure.as_deref().or(awaited).map(|cause| (name, cause)));
         }
-        let named = causes.into_iter().take(MISSING_MAX);
-        named.map(|(machine, cause)| Missing { machine: machine.clone(), cause: cause.to_owned() }).collect()
+        causes
+            .into_iter()
+            .map(|(machine, cause)| Missing { machine: machine.clone(), cause: cause.to_owned() })
+            .collect()
     }
 
     async fn request_all(self, machines: Vec<Machine>, request: Request) {
@@ -155,7 +155,7 @@ impl State {
     /// Marks the machines that are due as pending, and returns the quick and the slow ones.
     fn begin(&mut self, machines: Vec<Machine>, probes: Probes) -> (Vec<Machine>, Vec<Machine>) {
         let count = machines.len();
-        // A server that was removed is not missing.
+        // A machine that was removed is not missing.
         let members: HashSet<&Machine> = machines.iter().collect();
         self.slots
             .iter_mut()

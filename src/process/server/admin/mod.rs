@@ -122,6 +122,7 @@ impl Admin {
             probes: self.probes.clone(),
             evidence: self.evidence.clone(),
             has_node: settings.agent,
+            is_witness: settings.is_witness,
             port: settings.port,
             cluster_ranges: [&settings.cluster_cidr[..], &settings.service_cidr].concat(),
             closed_port: coracle_network::diagnosis::Firewalls::closed_port,
