@@ -140,19 +140,13 @@ impl Signed {
 
 /// Whether the text is a semantic version without a leading `v`.
 pub fn is_version(text: &str) -> bool {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '+');
-    text.len() <= 64 && text.chars().all(is_plain) && numbers(text).is_some()
+    text.len() <= 64 && semver::Version::parse(text).is_ok()
 }
 
-/// Whether `version` precedes `other`. Two pre-releases of one version have no order here.
+/// Whether `version` precedes `other`. A text that is no version has no order.
 pub fn is_older(version: &str, other: &str) -> bool {
-    let rank = |text: &str| Some((numbers(text)?, !text.split('+').next()?.contains('-')));
-    rank(version).zip(rank(other)).is_some_and(|(version, other)| version < other)
-}
-
-fn numbers(version: &str) -> Option<[u64; 3]> {
-    let parts = version.split(['-', '+']).next()?.split('.').map(|part| part.parse().ok());
-    parts.collect::<Option<Vec<u64>>>()?.try_into().ok()
+    let parse = |text| semver::Version::parse(text).ok();
+    parse(version).zip(parse(other)).is_some_and(|(version, other)| version.cmp_precedence(&other).is_lt())
 }
 
 /// Releases for tests.
@@ -216,7 +210,13 @@ mod tests {
 
     #[test]
     fn versions_are_compared_by_their_numbers() {
-        for (older, newer) in [("0.9.0", "0.10.0"), ("1.0.0-rc.1", "1.0.0"), ("1.0.0", "1.0.1-rc.1")] {
+        for (older, newer) in [
+            ("0.9.0", "0.10.0"),
+            ("1.0.0-rc.1", "1.0.0"),
+            ("1.0.0", "1.0.1-rc.1"),
+            ("1.0.0-rc.2", "1.0.0-rc.10"),
+            ("1.0.0-beta.2", "1.0.0-rc.1"),
+        ] {
             assert!(is_older(older, newer) && !is_older(newer, older), "{older} {newer}");
         }
         assert!(!is_older("1.0.0+a-b", "1.0.0") && !is_version("1.0") && !is_version("latest"));
