@@ -1,8 +1,9 @@
 //! What the switch needs of the machine.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use coracle_migrate::installation::{Init, Installation};
+use coracle_migrate::installation::{Init, Installation, Role};
 use coracle_migrate::paths::{CONFIG_DIR, OWN_CONFIG, OWN_DATA};
 use coracle_migrate::report::Report;
 use coracle_migrate::switch::journal::Journal;
@@ -27,10 +28,14 @@ pub fn check(k3s: &Installation, report: &mut Report) {
     if Journal::load().is_ok_and(|journal| journal.is_some_and(|journal| !journal.step.is_final())) {
         return;
     }
-    let unit = uninstall::installed_service(super::data_dir()).map(|service| PathBuf::from(service.name));
+    let mut units = BTreeSet::from_iter(uninstall::installed_service(super::data_dir()).map(|service| service.name));
+    // Whatever instance these run, the migration would overwrite one, and the installer refuses a machine that has both.
+    let (_, is_packaged) = uninstall::installed_binary();
+    let usual = [Role::Server, Role::Agent].map(|role| service::Unit::coracle(role).name);
+    units.extend(usual.into_iter().filter(|name| !is_packaged && Path::new(service::UNITS).join(name).is_file()));
     let own = OWN_CONFIG.iter().map(|name| Path::new(CONFIG_DIR).join(name));
     let own = own.chain(OWN_DATA.iter().map(|name| super::data_dir().join(name)));
-    for path in unit.into_iter().chain(own.filter(|path| files::exists(path))) {
+    for path in units.into_iter().map(PathBuf::from).chain(own.filter(|path| files::exists(path))) {
         let remedy = "move it away, or remove that instance with `coracle uninstall`";
         report.blocks("coracle-exists", path.display(), "it belongs to an installation of Coracle", remedy);
     }
