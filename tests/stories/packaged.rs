@@ -109,6 +109,11 @@ fn the_installer_takes_the_place_of_k3s_on_request() {
         touch /usr/local/bin/k3s
         sh "$2" --max-pods=many || rm /usr/local/bin/k3s
         sh "$2" --max-pods=many || test ! -L /var/lib/coracle
+        # The signal arrives while the installer reads its configuration from this pipe.
+        mkfifo /run/pipe
+        /usr/local/bin/coracle install --config=/run/pipe &
+        timeout 60 sh -ec 'exec 9>/run/pipe; test -L /etc/coracle; kill $0; while kill -0 $0; do sleep 0.1; done' $!
+        wait $! || test -L /etc/coracle || test -L /var/lib/coracle || echo no links after a signal
         trap '/usr/local/bin/coracle uninstall --yes; test -L /usr/local/bin/k3s || test -e /etc/rancher/k3s || echo all gone' EXIT
         sh "$2"
         cat /var/lib/rancher/k3s/server/node-token
@@ -123,6 +128,7 @@ fn the_installer_takes_the_place_of_k3s_on_request() {
         "node-name=from-k3s",
         "k3s also has its data",
         "all gone",
+        "no links after a signal",
         "warning: ignoring cni: unknown key",
         "::server:a$b\nok",
     ] {

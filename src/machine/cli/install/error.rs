@@ -11,6 +11,8 @@ pub enum InstallError {
     File(#[from] FileError),
     #[error(transparent)]
     Service(#[from] ServiceError),
+    #[error("watch for signals")]
+    Signals(#[source] std::io::Error),
 
     #[error("root privileges are required: run this command with sudo")]
     NotRoot,

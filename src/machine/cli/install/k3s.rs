@@ -2,10 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::{OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use coracle_migrate::switch::files::{self, failed};
+use nix::sys::signal::{SigSet, Signal};
+use parking_lot::Mutex;
 
 use super::Plan;
 use super::error::InstallError;
@@ -24,21 +28,48 @@ const KUBECONFIG: &str = "/etc/rancher/k3s/k3s.yaml";
 const INSTALLER_VARIABLES: [&str; 7] =
     ["EXEC", "NAME", "BIN_DIR", "SYSTEMD_DIR", "SKIP_ENABLE", "SKIP_START", "FORCE_RESTART"];
 
-/// The links that this run has made. They are removed unless the installation proceeds.
+/// The links that this run has made. They are removed unless the installation proceeds, because a later run would take them for
+/// the choice of k3s's place.
 #[derive(Default)]
-pub struct NewLinks(Vec<PathBuf>);
+pub struct NewLinks(Arc<Mutex<Vec<PathBuf>>>);
 
 impl NewLinks {
-    pub fn keep(mut self) {
-        self.0.clear();
+    /// Until the result is dropped, SIGINT and SIGTERM remove the links before they end the process.
+    fn watch() -> io::Result<NewLinks> {
+        let links = NewLinks::default();
+        let shared = Arc::clone(&links.0);
+        interruptions().thread_block()?;
+        std::thread::Builder::new().spawn(move || {
+            if let Ok(signal) = interruptions().wait() {
+                // The lock prevents further links until the process has ended.
+                let mut paths = shared.lock();
+                remove_links(&mut paths);
+                std::process::exit(128 + signal as i32);
+            }
+        })?;
+        Ok(links)
+    }
+
+    pub fn keep(self) {
+        self.0.lock().clear();
     }
 }
 
 impl Drop for NewLinks {
     fn drop(&mut self) {
-        for link in &self.0 {
-            let _ = fs::remove_file(link);
-        }
+        remove_links(&mut self.0.lock());
+        // A service that runs as a child would inherit the mask.
+        let _ = interruptions().thread_unblock();
+    }
+}
+
+fn interruptions() -> SigSet {
+    SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM])
+}
+
+fn remove_links(paths: &mut Vec<PathBuf>) {
+    for link in paths.drain(..) {
+        let _ = fs::remove_file(link);
     }
 }
 
@@ -67,7 +98,7 @@ pub fn link_directories(bin_dir: &Path) -> Result<NewLinks, InstallError> {
     if let Some(program) = programs.find(|program| program.exists() && !leads_to(program, "coracle")) {
         return Err(InstallError::K3sInstalled(program));
     }
-    let mut links = NewLinks::default();
+    let links = NewLinks::watch().map_err(InstallError::Signals)?;
     for root in ROOTS.map(Path::new) {
         let link = root.join("coracle");
         if leads_to(&link, LINK_TARGET) {
@@ -76,9 +107,10 @@ pub fn link_directories(bin_dir: &Path) -> Result<NewLinks, InstallError> {
         if files::exists(&link) {
             return Err(InstallError::NotNew(link));
         }
+        let mut paths = links.0.lock();
         let made = fs::create_dir_all(root.join(LINK_TARGET)).and_then(|()| symlink(LINK_TARGET, &link));
         made.map_err(failed("create", &link))?;
-        links.0.push(link);
+        paths.push(link);
     }
     Ok(links)
 }
