@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use clap::{Arg, CommandFactory};
+use clap::{Arg, ArgAction, CommandFactory};
 
 use super::error::InstallError;
 use super::quoting;
@@ -70,12 +70,12 @@ impl Schema {
         name.strip_suffix("-file").filter(|secret| secret.ends_with("token")).unwrap_or(&name).to_owned()
     }
 
-    /// The variable that can take the place of a flag whose value is secret.
-    fn variable_of_secret(&self, name: &str) -> Option<String> {
-        if secrecy::of(name) != Secrecy::Secret {
-            return None;
-        }
-        sources::variable(find_flag(&self.0, name)?)
+    /// The variable that can take the place of a flag whose value is secret, or is one URL with credentials.
+    fn variable_of_secret(&self, flag: &Flag) -> Option<String> {
+        let definition = find_flag(&self.0, &flag.name)?;
+        let has_credentials = matches!(definition.get_action(), ArgAction::Set)
+            && flag.value.as_ref().is_some_and(|value| !secrecy::in_value(value).is_empty());
+        sources::variable(definition).filter(|_| has_credentials || secrecy::of(&flag.name) == Secrecy::Secret)
     }
 
     /// Divides a command line into its flags.
@@ -133,7 +133,7 @@ impl Settings {
             if flag.words.concat().contains(['\n', '\r']) {
                 return Err(InstallError::LineBreak(format!("the argument --{}", flag.name.escape_default())));
             }
-            if flag.value.is_none() && schema.variable_of_secret(&flag.name).is_some() {
+            if flag.value.is_none() && schema.variable_of_secret(flag).is_some() {
                 return Err(InstallError::MissingValue(format!("--{}", flag.name)));
             }
         }
@@ -151,7 +151,7 @@ impl Settings {
     /// Turns secret flags into variables. Every user can read the arguments of a service, but not its environment.
     pub fn hide_secrets(&mut self, schema: &Schema) {
         self.flags.retain(|flag| {
-            let (Some(variable), Some(value)) = (schema.variable_of_secret(&flag.name), &flag.value) else {
+            let (Some(variable), Some(value)) = (schema.variable_of_secret(flag), &flag.value) else {
                 return true;
             };
             // An empty flag hides the value in the configuration file, but an empty token must not replace a saved one.
@@ -232,6 +232,9 @@ mod tests {
         let settings = given("-ta --etcd-s3-secret-key b --audit --alert-url=").unwrap();
         assert_eq!(settings.arguments(), ["--audit", "--alert-url="]);
         assert_eq!(settings.environment_file(), "CORACLE_SNAPSHOT_S3_SECRET_KEY=\"b\"\nCORACLE_TOKEN=\"a\"\n");
+        let settings = given("--etcd-s3-proxy http://me:pass@proxy --acme-directory https://ca").unwrap();
+        assert_eq!(settings.arguments(), ["--acme-directory", "https://ca"]);
+        assert_eq!(settings.environment_file(), "CORACLE_SNAPSHOT_S3_PROXY=\"http://me:pass@proxy\"\n");
         assert!(matches!(given("--token"), Err(InstallError::MissingValue(_))));
         assert!(matches!(given("--token=a --token-file=/b"), Err(InstallError::TwoTokens)));
     }
