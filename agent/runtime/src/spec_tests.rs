@@ -3,7 +3,7 @@ use super::*;
 
 fn golden(name: &str, value: &Value) {
     let text = serde_json::to_string_pretty(value).unwrap() + "\n";
-    coracle_golden::check(format!("src/testing/golden/{name}"), &text);
+    coracle_golden::check(format!("src/golden/{name}"), &text);
 }
 
 fn made(config: &ContainerConfig) -> Value {

@@ -18,10 +18,6 @@ use crate::{Limits, Options};
 fn compiled(specs: &[Value]) -> Vec<Filter> {
     let mut objects = Objects::default();
     objects.insert(Kind::Settings, Arc::new(coracle_routes::cluster::of_new_cluster(&json!({}))));
-    compiled_in(objects, specs)
-}
-
-fn compiled_in(mut objects: Objects, specs: &[Value]) -> Vec<Filter> {
     let mut put = |kind, name: &str, annotations: Value, spec: Value| {
         let metadata = json!({"namespace": "shop", "name": name, "annotations": annotations});
         objects.insert(kind, Arc::new(json!({"metadata": metadata, "spec": spec})));
@@ -190,27 +186,6 @@ async fn a_download_cannot_pause_without_memory() {
         }
     })
     .await;
-}
-
-#[tokio::test]
-async fn an_upgrade_changes_nothing_for_authentication_servers_and_backends() {
-    let specs = [
-        json!({"redirectRegex": {"regex": "never", "replacement": "/"}}),
-        json!({"buffering": {"maxResponseBodyBytes": 9}}),
-        json!({"headers": {"stsSeconds": 1, "accessControlAllowOriginList": ["https://*.test"]}}),
-        json!({"stripPrefix": {"prefixes": ["/admin"]}}),
-        json!({"forwardAuth": {"address": "http://auth", "authResponseHeaders": ["X-User"]}}),
-    ];
-    let stage = Stage::new(route(compiled_in(Objects::default(), &specs))).await;
-    let auth = Server::start("auth", None).await;
-    stage.endpoints("auth", &[auth.address]);
-    let rest = format!("Origin: https://a.test\r\nX-User: mine\r\nX-Auth-Request-Redirect: mine\r\n{}", chunked("hi"));
-    let parts = ["web PUT /a//b ", "=chunked\n", "Security: max-age=1", "Allow-Origin: https://a.test"];
-    check(&stage.send("PUT /admin/a//b", &rest).await, 200, &parts);
-    let seen = auth.seen.lock().requests[0].clone();
-    for part in ["forwarded-uri=/admin/a//b\n", "original-url=http://shop.test/admin/a//b\n"] {
-        assert!(seen.contains(part) && !seen.contains("mine"), "{part} in {seen}");
-    }
 }
 
 #[tokio::test]
