@@ -195,8 +195,8 @@ fn a_second_server_takes_neither_the_network_nor_the_kubeconfig_of_the_first() {
         command.arg("60").arg(binary()).args(["server", "--config=/dev/null", "--https-listen-port=7443", flag]);
         command.arg("--data-dir").arg(&trial).arg("--write-kubeconfig").arg(first.kubeconfig());
         let error = String::from_utf8(command.output().unwrap().stderr).unwrap();
-        run(first.host.command(binary()).args(["uninstall", "--yes", "--data-dir"]).arg(&trial));
         assert!(error.contains(cause), "{error}");
+        assert!(!trial.exists(), "a refused server leaves nothing to uninstall");
         assert!(error.contains(first.data_dir().to_str().unwrap()), "{error}");
     }
     first.start_again();
