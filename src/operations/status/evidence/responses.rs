@@ -60,7 +60,8 @@ struct State {
 struct Slot {
     /// When the last request ended.
     ended: Option<Instant>,
-    is_pending: bool,
+    /// When the request began that has not ended yet.
+    pending: Option<Instant>,
     is_slow: bool,
     is_metered: bool,
     /// Why the last request has brought no evidence.
@@ -112,12 +113,13 @@ impl Responses {
         responses.filter(|(_, expiry)| *expiry > now).map(|(json, _)| json.clone()).collect()
     }
 
-    /// The machines whose last request has failed, or whose first response is still awaited.
+    /// The machines whose last request has failed, or is overdue, or whose first response is still awaited.
     pub(super) fn missing(&self) -> Vec<Missing> {
         let state = self.0.state.lock();
         let mut causes = BTreeMap::new();
         for (Machine::Node(name) | Machine::Server(name, _), slot) in &state.slots {
-            let awaited = (slot.is_pending && slot.json.is_none()).then_some("it has not responded yet");
+            let awaited = slot.pending.filter(|begin| slot.json.is_none() || begin.elapsed() >= WAIT);
+            let awaited = awaited.map(|_| "it has not responded yet");
             causes.extend(slot.failure.as_deref().or(awaited).map(|cause| (name, cause)));
         }
         causes
@@ -168,10 +170,10 @@ impl State {
             // A lost request to a metered node is repeated before its last response expires.
             let is_retry = slot.failure.is_some() && slot.json.is_some();
             let reuse_time = reuse_time(probes, slot.is_metered && !is_retry, count);
-            if slot.is_pending || slot.ended.is_some_and(|ended| ended.elapsed() < reuse_time) {
+            if slot.pending.is_some() || slot.ended.is_some_and(|ended| ended.elapsed() < reuse_time) {
                 continue;
             }
-            slot.is_pending = true;
+            slot.pending = Some(Instant::now());
             if slot.is_slow { slow.push(machine) } else { quick.push(machine) }
         }
         (quick, slow)
@@ -183,7 +185,7 @@ impl State {
         let count = self.slots.len();
         let slot = self.slots.entry(machine).or_default();
         slot.ended = Some(now);
-        slot.is_pending = false;
+        slot.pending = None;
         slot.is_slow = is_slow;
         slot.is_metered = is_metered;
         slot.failure = json.as_ref().err().cloned();
@@ -204,7 +206,7 @@ impl State {
                 self.bytes -= json.len();
             }
             let lifetime = lifetime(slot.is_metered, count);
-            slot.is_pending || slot.json.is_some() || slot.ended.is_some_and(|ended| now < ended + lifetime)
+            slot.pending.is_some() || slot.json.is_some() || slot.ended.is_some_and(|ended| now < ended + lifetime)
         });
     }
 }
@@ -284,6 +286,16 @@ mod tests {
         assert_eq!(missing(), ["silent: timeout"]);
         nodes.refresh(&["quick"], Probes::Fresh).await;
         assert_eq!(missing(), [""; 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_earlier_response_does_not_hide_that_a_machine_has_stopped_responding() {
+        let nodes = Nodes::default();
+        nodes.refresh(&["frozen"], Probes::Fresh).await;
+        tokio::time::sleep(WAIT).await;
+        let never: Request = Arc::new(|_| std::future::pending().boxed());
+        nodes.responses.refresh(vec![Machine::Node("frozen".to_owned())], never, Probes::Fresh).await;
+        assert_eq!(Vec::from_iter(nodes.responses.missing().into_iter().map(|it| it.machine)), ["frozen"]);
     }
 
     #[tokio::test(start_paused = true)]
