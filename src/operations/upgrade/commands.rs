@@ -175,9 +175,11 @@ async fn rollback(machines: &Machines) -> Result<(), Status> {
     // After the probes, so that the leader seldom writes in between.
     let stored = Stored::read_latest(&machines.node).await?;
     let mut plan = stored.plan.clone().ok_or_else(|| {
-        conflict(
-            "this cluster was never upgraded by `coracle upgrade`: install the earlier binary on each machine instead",
-        )
+        conflict(format!(
+            "this cluster was never upgraded by `coracle upgrade`: install an earlier binary that supports cluster \
+             version {} on each machine, or restore a snapshot with an older one",
+            stored.version.version
+        ))
     })?;
     if let Some(why) = preflight::rollback(&plan.version, stored.version.version, &observed) {
         let snapshot = &plan.snapshot;
