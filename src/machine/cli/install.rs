@@ -23,7 +23,7 @@ mod options;
 mod quickstart;
 pub(super) mod quoting;
 mod saved;
-mod service;
+pub(super) mod service;
 mod settings;
 mod start;
 mod templates;

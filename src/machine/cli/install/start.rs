@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::error::InstallError;
-use super::service::{Init, ask_systemd};
+use super::service::{Init, ask_systemd, start_file};
 use super::{Plan, quoting, wait};
 use crate::cli::client::print_line;
 
@@ -118,6 +118,13 @@ fn in_background(plan: &Plan, has_changed: bool) -> Result<Started, InstallError
         plan.binary.path.display(),
         quoting::quote(&arguments)
     ));
+    if !plan.settings.variables.is_empty() {
+        print_line(format_args!(
+            "that command also needs the variables {}, whose values are in {}",
+            Vec::from_iter(plan.settings.variables.keys().map(String::as_str)).join(", "),
+            start_file(&plan.effective.data_dir, plan.service.role).display()
+        ));
+    }
     let open_log = || File::options().append(true).create(true).open(&log).map_err(failed("open", &log));
     // The child leads no process group, so `setsid` does not fork, and the pid is that of Coracle.
     let mut command = child::command_with_credentials("setsid");
