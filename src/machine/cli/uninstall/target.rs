@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use crate::cli::install::quoting::{self, Backslash};
-use crate::cli::install::service::{START_LINK, linked_data_dir};
+use crate::cli::install::{START_LINK, linked_data_dir};
 use crate::configuration;
 
 /// The services of a package. The administrator enables one of them.
