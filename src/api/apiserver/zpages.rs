@@ -49,7 +49,7 @@ impl Pages {
         let _ = self.flags.set(flags);
     }
 
-    /// Answers one of [`paths`].
+    /// Answers one of [`PATHS`].
     ///
     /// # Errors
     /// 406 when the client accepts neither form.

@@ -1,6 +1,6 @@
 //! `coracle install`: installs this binary and its service. install.sh ends with this command, once it has verified a binary.
 //!
-//! A run first makes its [`Plan`] and checks it. Only then does it write, and every step can be repeated.
+//! A run first makes its plan and checks it. Only then does it write, and every step can be repeated.
 //!
 //! | file | what it holds |
 //! | --- | --- |

@@ -289,7 +289,7 @@ impl Peers {
         Ok(rustls::client::verify_server_name(&leaf, name).is_ok())
     }
 
-    /// The way to the server with this id, for an [endpoint](coracle_common::endpoint).
+    /// The way to the server with this id, for an [`endpoint`].
     pub fn to<'a>(&'a self, id: u64, address: &'a str) -> Channel<'a> {
         async move { Ok(connection(self.reach(id, address, PeerProtocol::Http).await?)) }.boxed()
     }
