@@ -49,7 +49,6 @@ use self::error::InstallError;
 pub(crate) use self::options::OWN_FLAGS;
 use self::options::Options;
 use self::service::{Init, Service};
-pub(super) use self::service::{START_LINK, linked_data_dir};
 use self::settings::{Schema, Settings};
 use self::templates::Definition;
 use super::client::{Client, Instance, print_line};

@@ -72,7 +72,7 @@ impl Service {
                 if exists(other) {
                     return Err(InstallError::OtherRole(other));
                 }
-                (name_of(role).to_owned(), role, START_LINK.to_owned())
+                (name_of(role).to_owned(), role, ".coracle.start".to_owned())
             }
         };
         Ok(Service { init, name, role, units, start_link: binary.directory().join(link) })
@@ -105,14 +105,6 @@ pub fn name_of(role: Role) -> &'static str {
 /// Without a service manager, this file has the arguments in its first line, and then the variables.
 pub fn start_file(data_dir: &Path, role: Role) -> PathBuf {
     data_dir.join(role.name()).join("start")
-}
-
-/// The name of [`Service::start_link`] for a service without a name of its own.
-pub const START_LINK: &str = ".coracle.start";
-
-/// The data directory to whose [`start_file`] a link leads, if it still exists.
-pub fn linked_data_dir(link: &Path) -> Option<PathBuf> {
-    Some(link.read_link().ok()?.parent()?.parent()?.to_owned()).filter(|path| path.exists())
 }
 
 /// Writes the files of the service, and returns whether any has changed.

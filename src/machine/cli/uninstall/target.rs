@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use crate::cli::install::quoting::{self, Backslash};
-use crate::cli::install::{START_LINK, linked_data_dir};
 use crate::configuration;
 
 /// The services of a package. The administrator enables one of them.
@@ -147,8 +146,7 @@ impl Layout<'_> {
         let units = self.units();
         let mut installed: BTreeSet<_> = units.iter().map(|unit| self.data_dir_of(unit)).collect::<Result<_, _>>()?;
         if installed.is_empty() {
-            let linked = linked_data_dir(&self.binary.with_file_name(START_LINK));
-            installed.insert(linked.map_or_else(|| self.configured(None), Ok)?);
+            installed.insert(self.configured(None)?);
         }
         let selected = match selection {
             Selection { data_dir: Some(data_dir), .. } => data_dir,
@@ -198,17 +196,6 @@ fn words(line: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn without_a_service_manager_the_installed_instance_is_the_one_that_the_installer_has_linked() {
-        with_layout(|layout, _| {
-            let (binary, data_dir) = (layout.units.join("binary"), layout.units.join("data"));
-            std::fs::create_dir(&data_dir).unwrap();
-            std::os::unix::fs::symlink(data_dir.join("server/start"), binary.with_file_name(START_LINK)).unwrap();
-            let target = Layout { binary: &binary, package: None, ..*layout }.target(Selection::default()).unwrap();
-            assert_eq!(target, Target { data_dir, installed: true, others: Vec::new() });
-        });
-    }
 
     fn with_layout(test: impl FnOnce(&Layout<'_>, &dyn Fn(&str, &str))) {
         let dir = tempfile::tempdir().unwrap();
