@@ -177,7 +177,7 @@ async fn rollback(machines: &Machines) -> Result<(), Status> {
     let mut plan = stored.plan.clone().ok_or_else(|| {
         conflict(format!(
             "this cluster was never upgraded by `coracle upgrade`: install an earlier binary that supports cluster \
-             version {} on each machine, or restore a snapshot with an older one",
+             version {} on each machine. A still older binary can only restore a snapshot of its own time",
             stored.version.version
         ))
     })?;
