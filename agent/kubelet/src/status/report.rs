@@ -87,6 +87,22 @@ pub fn differs(uid: &str, api: &PodStatus, computed: &PodStatus) -> bool {
     api != computed && patch(uid, api, computed).is_some()
 }
 
+/// Whether a patch from `result` to `new` would only repeat what the one from `old` has asked for.
+pub fn is_repeated(old: &PodStatus, result: &PodStatus, new: &PodStatus) -> bool {
+    !differs("", result, new)
+        || patch("", result, new).zip(patch("", old, new)).is_some_and(|(rest, asked)| is_part(&rest, &asked))
+}
+
+fn is_part(part: &Value, whole: &Value) -> bool {
+    match (part, whole) {
+        (Value::Object(part), Value::Object(whole)) => {
+            part.iter().all(|(key, value)| whole.get(key).is_some_and(|other| is_part(value, other)))
+        }
+        (Value::Array(part), Value::Array(whole)) => part.iter().all(|entry| whole.contains(entry)),
+        _ => part == whole,
+    }
+}
+
 /// Writes `new` over `old`. Answers the pod as it then is, `None` when there was nothing to write.
 ///
 /// # Errors

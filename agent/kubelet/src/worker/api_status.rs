@@ -11,16 +11,21 @@ use crate::status::report;
 
 /// How long a status waits that says nothing but that a later generation was seen.
 const GENERATION_DELAY: Duration = Duration::from_millis(500);
+/// How long a write is trusted before the watch delivers it. If a restore undoes it first, no event ever says so.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The status of one pod in the API. One write at a time.
 pub struct ApiStatus {
     /// The status the API is known to have, and the version of the pod that showed it.
     shown: Arc<PodStatus>,
     version: u64,
-    /// The version that the watch has delivered last. It lags behind `version` after a write.
-    watched: u64,
-    /// Being written.
-    sent: Option<PodStatus>,
+    /// The status and the version that the watch has delivered last. They lag behind after a write.
+    watched: Arc<PodStatus>,
+    watched_version: u64,
+    /// When the writes that the watch has not delivered count as lost.
+    lost_at: Option<Instant>,
+    /// The write in progress: the status that it assumes, and the one that it sets.
+    sent: Option<(Arc<PodStatus>, PodStatus)>,
     /// Answered by the API, which shows something else all the same: writing it again would change nothing.
     answered: Option<Arc<PodStatus>>,
     retry: Backoff,
@@ -37,10 +42,13 @@ fn version(pod: &Pod) -> u64 {
 impl ApiStatus {
     /// The pod as the API shows it; `None`: not at all.
     pub fn new(pod: Option<&Pod>) -> Self {
+        let shown = Arc::new(pod.and_then(|pod| pod.status.clone()).unwrap_or_default());
         Self {
-            shown: Arc::new(pod.and_then(|pod| pod.status.clone()).unwrap_or_default()),
+            shown: Arc::clone(&shown),
             version: pod.map_or(0, version),
-            watched: pod.map_or(0, version),
+            watched: shown,
+            watched_version: pod.map_or(0, version),
+            lost_at: None,
             sent: None,
             answered: None,
             retry: Backoff::new(Duration::from_millis(200), Duration::from_secs(30)),
@@ -53,27 +61,34 @@ impl ApiStatus {
     pub fn see(&mut self, pod: Option<&Pod>) {
         let version = pod.map_or(self.version, version);
         // The watch goes back only when a snapshot was restored, which has undone the later writes.
-        if version < self.watched {
-            self.version = version;
-            self.answered = None;
-        }
+        let is_restored = version < self.watched_version;
+        self.watched = Arc::new(pod.and_then(|pod| pod.status.clone()).unwrap_or_default());
         if pod.is_some() {
-            self.watched = version;
+            self.watched_version = version;
+        }
+        if is_restored {
+            self.forget_writes();
         }
         if version < self.version {
             return;
         }
-        let status = pod.and_then(|pod| pod.status.clone()).unwrap_or_default();
-        if status != *self.shown && (pod.is_none() || version > self.version) {
+        if self.watched != self.shown && (pod.is_none() || version > self.version) {
             self.answered = None;
         }
         self.version = version;
-        self.shown = Arc::new(status);
+        self.shown = Arc::clone(&self.watched);
+        self.lost_at = None;
+    }
+
+    fn forget_writes(&mut self) {
+        self.version = self.watched_version;
+        self.shown = Arc::clone(&self.watched);
+        (self.answered, self.lost_at) = (None, None);
     }
 
     /// Replaces the copies that equal `status` with references to it.
     pub fn share(&mut self, status: &Arc<PodStatus>) {
-        for copy in std::iter::once(&mut self.shown).chain(self.answered.as_mut()) {
+        for copy in [&mut self.shown, &mut self.watched].into_iter().chain(self.answered.as_mut()) {
             if **copy == **status {
                 *copy = Arc::clone(status);
             }
@@ -92,6 +107,9 @@ impl ApiStatus {
 
     /// What to write now: (what the API shows, what it should show).
     pub fn next(&mut self, status: &PodStatus, now: Instant) -> Option<(PodStatus, PodStatus)> {
+        if self.sent.is_none() && self.lost_at.is_some_and(|at| at <= now) {
+            self.forget_writes();
+        }
         if self.sent.is_some() || self.not_before.is_some_and(|at| at > now) {
             return None;
         }
@@ -107,13 +125,13 @@ impl ApiStatus {
             return None;
         }
         self.generation_at = None;
-        self.sent = Some(status.clone());
+        self.sent = Some((Arc::clone(&self.shown), status.clone()));
         Some((PodStatus::clone(&self.shown), status.clone()))
     }
 
     /// The answer to a write.
     pub fn answer(&mut self, answer: Result<Option<Pod>, ApiError>, now: Instant) {
-        let sent = self.sent.take();
+        let (assumed, sent) = self.sent.take().unzip();
         match answer {
             Ok(pod) => {
                 self.retry.reset();
@@ -123,7 +141,10 @@ impl ApiStatus {
                     self.version = version;
                     let shown = pod.map(|pod| pod.status.unwrap_or_default());
                     self.shown = Arc::new(shown.or_else(|| sent.clone()).unwrap_or_default());
-                    self.answered = sent.map(Arc::new);
+                    // A patch against a status that the API no longer had leaves differences that another one removes.
+                    let assumed = assumed.unwrap_or_default();
+                    self.answered = sent.filter(|sent| report::is_repeated(&assumed, &self.shown, sent)).map(Arc::new);
+                    self.lost_at = (version > self.watched_version).then(|| now + CONFIRMATION_TIMEOUT);
                 }
             }
             Err(error) => {
@@ -143,7 +164,7 @@ impl ApiStatus {
 
     /// When the next write is due although nothing happens.
     pub fn due_at(&self) -> Option<Instant> {
-        self.not_before.into_iter().chain(self.generation_at).min().filter(|_| self.sent.is_none())
+        [self.not_before, self.generation_at, self.lost_at].into_iter().flatten().min().filter(|_| self.sent.is_none())
     }
 }
 
@@ -185,6 +206,43 @@ mod tests {
         api.see(Some(&later));
         api.see(Some(&saved));
         assert_eq!(api.next(&wanted, now), Some((saved.status.unwrap(), wanted)));
+    }
+
+    #[tokio::test]
+    async fn a_write_that_the_watch_never_delivers_is_repeated() {
+        let now = Instant::now();
+        let (saved, later) = (pod("1", "Pending", "Burstable"), pod("2", "Running", "Burstable"));
+        let wanted = later.status.clone().unwrap();
+        // A static pod has no mirror before its first write.
+        for first in [Some(&saved), None] {
+            let mut api = ApiStatus::new(first);
+            let write = api.next(&wanted, now).unwrap();
+            api.answer(Ok(Some(later.clone())), now);
+            assert!(api.next(&wanted, now).is_none(), "the watch may only lag");
+            let due = api.due_at().unwrap();
+            assert_eq!(api.next(&wanted, due), Some(write));
+
+            let again = pod("9", "Running", "Burstable");
+            api.answer(Ok(Some(again.clone())), due);
+            api.see(Some(&again));
+            assert_eq!(api.due_at(), None, "a delivered write needs no timer");
+            assert!(api.next(&wanted, due + 2 * CONFIRMATION_TIMEOUT).is_none());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_patch_that_meets_a_restored_status_is_completed() {
+        let now = Instant::now();
+        let mut api = ApiStatus::new(Some(&pod("2", "Running", "Burstable")));
+        let mut patched = pod("9", "Pending", "Burstable");
+        patched.status.as_mut().unwrap().message = Some("new".to_owned());
+        let wanted = PodStatus { phase: Some("Running".to_owned()), ..patched.status.clone().unwrap() };
+        assert!(api.next(&wanted, now).is_some());
+        api.answer(Ok(Some(patched.clone())), now);
+        api.see(Some(&patched));
+        assert_eq!(api.next(&wanted, now), Some((patched.status.clone().unwrap(), wanted.clone())));
+        api.answer(Ok(Some(patched)), now);
+        assert!(api.is_settled(&wanted), "the API has now refused the phase");
     }
 
     #[tokio::test]
