@@ -287,7 +287,7 @@ impl<'c, 'a> Chain<'c, 'a> {
             _ if affected.contains(&object) => LinkState::Affected,
             Some(pods) if pods.iter().any(|pod| pod.is_starting()) => LinkState::Pending,
             _ if pending.contains(&object) => LinkState::Pending,
-            _ if silent.contains(&object) => LinkState::Unchecked,
+            _ if silent.contains(&object) || self.lacks_evidence(object) => LinkState::Unchecked,
             _ => LinkState::Ok,
         };
         let mut objects: Vec<(Ref, LinkState)> = self.objects.iter().map(|object| (*object, state(*object))).collect();
@@ -295,14 +295,24 @@ impl<'c, 'a> Chain<'c, 'a> {
         let stages = objects.chunk_by(|a, b| stage(a.0) == stage(b.0));
         let link = |&(object, state): &(Ref<'a>, LinkState)| {
             let (state, detail) = match self.detail(object) {
+                Some(detail) if state == LinkState::Unchecked && self.lacks_evidence(object) => {
+                    (state, format!("{detail}, but its evidence was not seen"))
+                }
                 Some(detail) => (state, detail),
-                None if state != LinkState::Ok => (state, String::new()),
+                None if state < LinkState::Unchecked => (state, String::new()),
                 None if self.cluster.is_missing(object) => (LinkState::Broken, "does not exist".to_owned()),
                 None => (LinkState::Unchecked, String::new()),
             };
             Link { object: object.to_reference(), state, detail }
         };
         stages.flat_map(|stage| stage.iter().take(STAGE_MAX)).map(link).collect()
+    }
+
+    /// Whether this is a node whose evidence could not be collected. A gap that names no node concerns all.
+    fn lacks_evidence(&self, object: Ref<'a>) -> bool {
+        let mut gaps = self.cluster.all.missing_evidence.iter();
+        object.is(Kind::Node)
+            && gaps.any(|gap| gap.objects.is_empty() || gap.objects.iter().any(|node| node.name == object.name))
     }
 
     /// The state of an object in a few words; none if it is not in the snapshot.

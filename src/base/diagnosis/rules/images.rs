@@ -257,8 +257,8 @@ impl<'a> Case<'_, '_, 'a> {
             } else {
                 format!(
                     "each node looks for that name on its own loopback interface: write the image as \
-                     {DOMAIN}/{namespace}/{short}, which is what `coracle images serve -n {namespace}` stores it as, \
-                     and `coracle images push -n {namespace} FILE|NAME --name {short}` too"
+                     {DOMAIN}/{namespace}/{short}, and push it through `coracle images serve -n {namespace}` or with \
+                     `coracle images push -n {namespace} FILE|NAME --name {short}`"
                 )
             };
             return remedy + &self.registry_alternative(name);

@@ -132,6 +132,10 @@ fn a_loopback_name_is_mapped_to_the_cluster() {
         assert_has(&finding.remedy, &["write the image as cluster.coracle.local/shop/app:1"]);
         assert!(!finding.remedy.contains("reachable"), "{finding:?}");
     }
+    let with_port = World::shop().lacking("localhost:5000/app:1", "IfNotPresent", REFUSED);
+    let steps = "write the image as cluster.coracle.local/shop/app:1, and push it through `coracle images serve -n shop` \
+                 or with `coracle images push -n shop FILE|NAME --name app:1`";
+    assert_has(&with_port.remedy, &[steps]);
     let by_digest = World::shop().lacking(&format!("localhost:5000/app@{}", digest('1')), "IfNotPresent", REFUSED);
     assert_has(&by_digest.remedy, &["coracle images serve -n shop"]);
     let mut world = World::shop();

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::{World, summary};
 use crate::Kind::{self, *};
-use crate::{Target, TraceError};
+use crate::{Link, Snapshot, Target, TraceError};
 
 /// The links, then the findings.
 fn follow(world: &World, target: &Target) -> Vec<String> {
@@ -20,6 +20,27 @@ fn url(host: &str, path: &str) -> Target {
 
 fn object(kind: Kind, name: &str) -> Target {
     Target::Object { kind, namespace: "shop".to_owned(), name: name.to_owned() }
+}
+
+#[test]
+fn a_node_whose_evidence_is_missing_is_not_called_ok() {
+    let last_links = |snapshot: &Snapshot| -> Vec<String> {
+        let links = snapshot.trace(&object(Pod, "web-0")).unwrap().links;
+        let line = |link: &Link| format!("{} {}: {}", link.object.name, link.state.as_str(), link.detail);
+        links[links.len() - 2..].iter().map(line).collect()
+    };
+    let without_evidence_of = |machine: &str| {
+        let mut snapshot = World::shop().snapshot(None);
+        let evidence = json!({"missing": [{"machine": machine, "cause": "no response within 10 s"}]});
+        snapshot.add_evidence(serde_json::from_value(evidence).unwrap());
+        snapshot
+    };
+    let unseen = ["web-0 ok: Running", "n1 unchecked: Ready, but its evidence was not seen"];
+    assert_eq!(last_links(&without_evidence_of("n1")), unseen);
+    let mut snapshot = without_evidence_of("n2");
+    assert_eq!(last_links(&snapshot), ["web-0 ok: Running", "n1 ok: Ready"]);
+    snapshot.mark_evidence_unreadable("no response within 10 s");
+    assert_eq!(last_links(&snapshot), unseen);
 }
 
 #[test]
