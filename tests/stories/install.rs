@@ -371,3 +371,35 @@ fn a_packed_release_is_unpacked_and_verified() {
         assert_eq!(std::fs::read(machine.path("bin/coracle")).unwrap(), STAND_IN);
     }
 }
+
+#[test]
+fn an_error_names_a_secret_setting_as_it_was_given() {
+    let machine = Machine::new();
+    machine.publish("1");
+    let flag = machine.install(&["dash"], &[], &["--alert-url", "nonsense"]).unwrap_err();
+    assert!(flag.contains("--alert-url") && !flag.contains("CORACLE_ALERT_URL"), "{flag}");
+    let variable = machine.install(&["dash"], &[("CORACLE_ALERT_URL", "nonsense")], &[]).unwrap_err();
+    assert!(variable.contains("CORACLE_ALERT_URL"), "{variable}");
+    // This is refused before any link to the directories of k3s is made.
+    let settings = [("INSTALL_CORACLE_AS_K3S", "true"), ("K3S_URL", "http://10.0.0.1:6443")];
+    let of_k3s = machine.install(&["dash"], &settings, &[]).unwrap_err();
+    assert!(of_k3s.contains("K3S_URL is 'http://10.0.0.1:6443'"), "{of_k3s}");
+}
+
+#[test]
+fn a_token_that_was_saved_without_a_restart_is_applied_by_the_next_run() {
+    let machine = Machine::new();
+    machine.publish("1");
+    let install = |token, skip| {
+        let settings = [("CORACLE_AGENT_TOKEN", token), ("INSTALL_CORACLE_SKIP_START", skip)];
+        machine.install(&["dash"], &settings, &["--disable-agent"]).unwrap()
+    };
+    install("the-first-secret-of-agents", "");
+    let pid = machine.pid();
+    install("the-second-secret-of-agents", "true");
+    assert_eq!(machine.pid(), pid);
+    install("the-second-secret-of-agents", "");
+    assert_ne!(machine.pid(), pid);
+    let repeated = install("the-second-secret-of-agents", "");
+    assert!(repeated.contains("nothing has changed"), "{repeated}");
+}

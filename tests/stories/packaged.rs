@@ -249,3 +249,77 @@ fn the_installer_installs_only_the_requested_version() {
     install("v0.2.0").unwrap();
     assert!(machine.installed());
 }
+
+/// Turns the machine of [`with_package`] into one that has only the binary, and no service manager.
+const WITHOUT_PACKAGE: &str = r#"rm -rf /usr/lib/coracle /usr/bin/coracle /etc/init.d/coracle /etc/coracle
+    rm -rf /usr/local/bin/.coracle* /usr/local/bin/coracle* /etc/systemd/system/coracle*
+    unset SUDO_USER
+    mount -t tmpfs t /var/lib
+    ln -s "$0" /usr/local/bin/coracle
+    PATH=/usr/local/bin:$PATH
+    export INSTALL_CORACLE_SKIP_DOWNLOAD=true"#;
+
+#[test]
+fn uninstall_refuses_to_guess_the_data_directory_and_its_commands_work() {
+    let script = r#"custom="/var/lib/it's mine"
+        paste() { sh -c "$(grep -e "$1" /run/refusal) --yes"; }
+        refused() { if coracle uninstall --yes "$@" 2>/run/refusal; then exit 1; fi; cat /run/refusal; }
+        trap '"$0" uninstall --yes --data-dir "$custom" || true' EXIT
+        mkdir -p /var/lib/coracle/server
+        coracle install --disable-agent --data-dir "$custom"
+        refused
+        refused --keep-data
+        coracle ready --data-dir "$custom"
+        paste 'uninstall --keep-data --data-dir'
+        test -s "$custom/server/start"
+
+        mv "$custom" /var/lib/unmounted
+        refused
+        grep 'That instance is missing' /run/refusal
+        mv /var/lib/unmounted "$custom"
+
+        refused
+        test -d /var/lib/coracle/server
+        paste CORACLE_DATA_DIR
+        test ! -e /var/lib/coracle
+        test -s "$custom/server/start"
+
+        ln -s "$0" /usr/local/bin/coracle
+        refused
+        paste 'uninstall --data-dir'
+        test ! -e "$custom"
+        coracle uninstall --yes
+        test -z "$(ls -A /usr/local/bin | grep coracle)""#;
+    let output = with_package(&Machine::new(), &format!("{WITHOUT_PACKAGE}\n{script}"));
+    assert!(output.contains(r"directory '/var/lib/it'\''s mine', not /var/lib/coracle; nothing was"), "{output}");
+}
+
+#[test]
+fn the_next_run_restarts_the_service_of_an_installer_that_was_killed() {
+    // The service manager reports a running service, and kills the installer at the call that /run/fatal names.
+    let script = r#"data=$1
+        trap '"$0" uninstall --yes --data-dir "$data"' EXIT
+        INSTALL_CORACLE_SKIP_SYSTEMD=true coracle install --disable-agent --data-dir "$data"
+        echo 'if grep -qxF -e "$*" /run/fatal; then kill -9 $PPID; fi' >>/run/bin/systemctl
+        ln -s systemctl /run/bin/rc-update
+        ln -s systemctl /run/bin/rc-service
+        interrupt() { # fatal call, restart, new argument
+            echo "$1" >/run/fatal
+            if coracle install "$3"; then exit 1; fi
+            : >/run/fatal
+            : >/run/calls
+            coracle install "$3"
+            grep -x "$2" /run/calls
+            coracle install "$3" | grep 'nothing has changed'
+        }
+        : >/run/fatal
+        mkdir /run/openrc
+        coracle install --disable-agent --data-dir "$data"
+        interrupt 'add coracle default' 'coracle restart' --tls-san=a
+        mkdir -p /run/systemd/system
+        coracle install --disable-agent --data-dir "$data"
+        interrupt daemon-reload daemon-reload --tls-san=b
+        interrupt 'reset-failed coracle' 'restart coracle' --alert-url=https://127.0.0.1:9/topic"#;
+    let output = with_package(&Machine::new(), &format!("{WITHOUT_PACKAGE}\n{script}"));
+    assert_eq!(output.matches("is already running; nothing has changed").count(), 3, "{output}");
+}

@@ -11,7 +11,7 @@
 //! | `checks` | the checks of the settings and of the machine |
 //! | `k3s` | an installation in the place of k3s |
 //! | `service`, `templates`, `quoting` | the files of the service |
-//! | `start`, `wait` | its start |
+//! | `restart`, `start`, `wait` | whether it needs a start, and that start |
 //! | `quickstart` | the example |
 
 mod binary;
@@ -22,6 +22,7 @@ mod merge;
 mod options;
 mod quickstart;
 pub(super) mod quoting;
+mod restart;
 mod saved;
 mod service;
 mod settings;
@@ -48,6 +49,7 @@ use self::error::InstallError;
 #[cfg(test)]
 pub(crate) use self::options::OWN_FLAGS;
 use self::options::Options;
+pub(super) use self::service::start_file;
 use self::service::{Init, Service};
 use self::settings::{Schema, Settings};
 use self::templates::Definition;
@@ -91,7 +93,7 @@ pub fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     }
     let nothing_installed = |error: InstallError| anyhow!("{}; nothing was installed", explain(&error));
     let (plan, links) = Plan::make(&args.args).map_err(nothing_installed)?;
-    let mut has_changed = plan.binary.place().map_err(nothing_installed)?;
+    plan.place_binary().map_err(nothing_installed)?;
     links.keep();
     plan.place_kubectl()?;
     if plan.is_beside_k3s {
@@ -102,9 +104,9 @@ pub fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     for name in plan.settings.variables.keys().filter(|name| name.starts_with("AWS_")) {
         print_line(format_args!("saving {name} for the service"));
     }
-    has_changed |= plan.save_tokens()?;
-    has_changed |= service::write(&plan)?;
-    let mut started = start::run(&plan, has_changed || plan.options.is_on("INSTALL_CORACLE_FORCE_RESTART"))?;
+    plan.save_tokens()?;
+    service::write(&plan)?;
+    let mut started = start::run(&plan)?;
     if plan.options.is_quickstart {
         wait::until_ready(&plan, &mut started)?;
         quickstart::run(&plan, &mut started)?;
@@ -170,6 +172,13 @@ impl Plan {
         Ok((plan, links))
     }
 
+    fn place_binary(&self) -> Result<(), InstallError> {
+        if !self.binary.is_current && !self.is_beside_k3s {
+            restart::require(self)?;
+        }
+        self.binary.place()
+    }
+
     /// Installs the kubectl of an air-gap bundle, which install.sh has verified.
     fn place_kubectl(&self) -> Result<(), FileError> {
         let Some(bundled) = self.options.path("INSTALL_CORACLE_KUBECTL") else { return Ok(()) };
@@ -180,29 +189,27 @@ impl Plan {
         binary::copy_program(&bundled, &self.kubectl())
     }
 
-    /// Returns whether a file has changed.
-    fn save_tokens(&self) -> Result<bool, FileError> {
+    fn save_tokens(&self) -> Result<(), FileError> {
         let data_dir = &self.effective.data_dir;
         let save = |name: &str, token: &str| {
             self.create_data_dir()?;
-            service::write_if_changed(&data_dir.join(name), &format!("{token}\n"), 0o600)
+            restart::write_if_changed(self, &data_dir.join(name), &format!("{token}\n"), 0o600)
         };
         // The next run would use the file again.
         if self.options.unsets("token") {
             files::remove(&data_dir.join(TOKEN_FILE))?;
         }
-        let mut has_changed = false;
         // An agent exchanges the server token for the agent token, which a repeated run must not undo.
         if let Some(token) = &self.token
             && !(self.service.role == Role::Agent && saved_token::is_replaced(data_dir, &format!("{token}\n")))
         {
             files::remove(&data_dir.join(saved_token::REPLACED_FILE))?;
-            has_changed |= save(TOKEN_FILE, token)?;
+            save(TOKEN_FILE, token)?;
         }
         if let Some(token) = &self.agent_token {
-            has_changed |= save(AGENT_TOKEN_FILE, token)?;
+            save(AGENT_TOKEN_FILE, token)?;
         }
-        Ok(has_changed)
+        Ok(())
     }
 
     fn create_data_dir(&self) -> Result<(), FileError> {

@@ -1,6 +1,7 @@
 //! `coracle uninstall`: stops an instance and removes everything it made. Goes on after errors and reports them all.
 
 pub(super) mod data;
+mod detached;
 pub(super) mod mounts;
 mod service;
 mod target;
@@ -111,13 +112,15 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         bail!("uninstall needs root: run it with sudo");
     }
     let layout = layout();
+    let named = std::env::var_os("CORACLE_DATA_DIR").filter(|value| !value.is_empty()).map(PathBuf::from);
     let Target { data_dir, installed: whole, others } = match args.data_dir {
         Some(data_dir) => Target { data_dir, installed: false, others: Vec::new() },
-        None => {
-            let data_dir = std::env::var_os("CORACLE_DATA_DIR").filter(|value| !value.is_empty()).map(PathBuf::from);
-            layout.target(Selection { data_dir, config: args.config.clone() })?
-        }
+        None => layout.target(Selection { data_dir: named.clone(), config: args.config.clone() })?,
     };
+    let units = layout.units();
+    if whole && named.is_none() && units.is_empty() {
+        detached::refuse_other_directory(layout.binary, &data_dir, args.keep_data)?;
+    }
     if !whole && !data_dir.exists() {
         bail!("--data-dir {:?}: no such directory", data_dir.display());
     }
@@ -133,7 +136,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     }
     // k3s's installer replaces this link.
     let owns_k3s_files = replaces_k3s && is_own_link(&layout.binary.with_file_name("k3s"));
-    let units = layout.units();
+    let resolved = data_dir.canonicalize().unwrap_or_else(|_| data_dir.clone());
     if warn_of_lost_majority(&data_dir)? && args.keep_data {
         terminal::consent_if_attended(args.yes, "This server will stop, and keep its data.")?;
     }
@@ -228,7 +231,9 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
             remove(coracle_migrate::switch::journal::DIRECTORY.as_ref(), &mut errors);
         }
     }
-    remove_start_links(layout.binary, &data_dir, &mut errors);
+    if !args.keep_data {
+        detached::remove_dangling(layout.binary, (!whole).then_some(resolved.as_path()), &mut errors);
+    }
     match layout.package.as_ref().map(Package::remove_command) {
         Some(Some(command)) if whole => println!("the binary and the services belong to a package: run `{command}`"),
         None if whole => {
@@ -258,17 +263,6 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
 fn fail(errors: &[String]) -> ExitCode {
     errors.iter().for_each(terminal::print_error);
     ExitCode::FAILURE
-}
-
-/// Without a service manager, the installer finds the saved settings in a custom data directory by a link beside the binary.
-fn remove_start_links(binary: &Path, data_dir: &Path, errors: &mut Vec<String>) {
-    for entry in binary.parent().into_iter().flat_map(std::fs::read_dir).flatten().flatten() {
-        let link = entry.path();
-        let is_of_installer = entry.file_name().as_encoded_bytes().starts_with(b".coracle");
-        if is_of_installer && !link.exists() && link.read_link().is_ok_and(|target| target.starts_with(data_dir)) {
-            remove(&link, errors);
-        }
-    }
 }
 
 fn is_own_link(link: &Path) -> bool {

@@ -23,7 +23,8 @@ pub struct Binary {
     pub path: PathBuf,
     /// Where it is until it has been placed.
     pub source: PathBuf,
-    is_current: bool,
+    /// The installed binary is the right one already.
+    pub is_current: bool,
 }
 
 impl Binary {
@@ -77,11 +78,10 @@ impl Binary {
         Ok(())
     }
 
-    /// Returns whether the installed binary has changed.
-    pub fn place(&self) -> Result<bool, InstallError> {
+    pub fn place(&self) -> Result<(), InstallError> {
         if self.is_current {
             print_line(format_args!("{} is up to date", self.path.display()));
-            return Ok(false);
+            return Ok(());
         }
         if self.source.ends_with(DOWNLOAD) {
             files::sync(&self.source)?;
@@ -90,7 +90,7 @@ impl Binary {
         } else {
             copy_program(&self.source, &self.path)?;
         }
-        Ok(true)
+        Ok(())
     }
 }
 

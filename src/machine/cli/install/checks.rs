@@ -16,6 +16,7 @@ use super::{Plan, TOKEN_FILE, has_content};
 use crate::cli::check_config::{self, Requirement};
 use crate::cli::client::print_line;
 use crate::cli::terminal;
+use crate::configuration::sources::MOVED_FLAGS;
 use crate::configuration::{KUBECONFIG, Role};
 
 /// What the settings amount to, together with the configuration file.
@@ -35,6 +36,7 @@ pub fn of_settings(
 ) -> Result<Effective, InstallError> {
     let mut command = child::command_with_credentials(binary);
     command.args(["show-config", service.role.name()]).args(settings.arguments()).envs(&settings.variables);
+    command.env(MOVED_FLAGS, settings.moved.join(","));
     let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output().map_err(failed("run", binary))?;
     if !output.status.success() {
         refuse(options, InstallError::InvalidSettings)?;
@@ -66,7 +68,7 @@ pub fn of_settings(
     // A machine that joined in an earlier run needs no token.
     let has_token = effective.has_token || has_content(&effective.data_dir.join(TOKEN_FILE));
     if options.text("CORACLE_URL").is_some() && !has_token {
-        return Err(InstallError::NoToken(effective.data_dir));
+        return Err(InstallError::NoToken { variable: options.spelling("CORACLE_URL"), data_dir: effective.data_dir });
     }
     if service.role == Role::Agent && value("server").is_none() {
         refuse(options, InstallError::NoServer)?;

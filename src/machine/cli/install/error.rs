@@ -17,7 +17,7 @@ pub enum InstallError {
     #[error("root privileges are required: run this command with sudo")]
     NotRoot,
     #[error("{name} is '{value}', expected {expected}")]
-    Variable { name: &'static str, value: String, expected: &'static str },
+    Variable { name: String, value: String, expected: &'static str },
     #[error("{0} applies only to the downloads of install.sh: unset it")]
     OnlyForDownloads(&'static str),
     #[error("unknown command {0}: expected server or agent")]
@@ -75,11 +75,11 @@ pub enum InstallError {
     #[error("the data directory is '{}': a service requires an absolute path", .0.display())]
     RelativeDataDir(PathBuf),
     #[error(
-        "CORACLE_URL is set but neither CORACLE_TOKEN nor CORACLE_TOKEN_FILE is: the token is in {}/server/token on \
+        "{variable} is set but neither CORACLE_TOKEN nor CORACLE_TOKEN_FILE is: the token is in {}/server/token on \
          any server",
-        .0.display()
+        data_dir.display()
     )]
-    NoToken(PathBuf),
+    NoToken { variable: String, data_dir: PathBuf },
     #[error("an agent needs a server to join: set CORACLE_URL=https://SERVER:6443 and CORACLE_TOKEN")]
     NoServer,
     #[error("this machine cannot run a node (see the errors above)")]

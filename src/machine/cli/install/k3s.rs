@@ -74,7 +74,9 @@ fn remove_links(paths: &mut Vec<PathBuf>) {
 }
 
 /// Gives the variables of k3s their names here if `is_k3s`, and otherwise warns about them.
-pub fn adopt_variables(environment: &mut BTreeMap<String, String>, is_k3s: bool) {
+/// Returns the names that the user gave, by the new ones.
+pub fn adopt_variables(environment: &mut BTreeMap<String, String>, is_k3s: bool) -> BTreeMap<String, String> {
+    let mut spellings = BTreeMap::new();
     for (theirs, value) in environment.clone().into_iter().filter(|(_, value)| !value.is_empty()) {
         let is_of_installer =
             theirs.strip_prefix("INSTALL_K3S_").is_some_and(|name| INSTALLER_VARIABLES.contains(&name));
@@ -85,9 +87,11 @@ pub fn adopt_variables(environment: &mut BTreeMap<String, String>, is_k3s: bool)
         if !is_k3s {
             print_line(format_args!("warning: {theirs} is ignored: set {ours}, or INSTALL_CORACLE_AS_K3S=true"));
         } else if environment.get(&ours).is_none_or(String::is_empty) {
-            environment.insert(ours, value);
+            environment.insert(ours.clone(), value);
+            spellings.insert(ours, theirs);
         }
     }
+    spellings
 }
 
 /// Links Coracle's directories to those of k3s, which provisioning scripts fill before and after the installation.

@@ -33,6 +33,8 @@ pub struct Options {
     /// How long to wait for each of the node and the example.
     pub timeout: Duration,
     environment: BTreeMap<String, String>,
+    /// The variables that were given under the names of k3s.
+    spellings: BTreeMap<String, String>,
 }
 
 impl Options {
@@ -41,7 +43,7 @@ impl Options {
         let mut environment = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();
         // An upgrade keeps the choice.
         let is_k3s = is_on(&environment, "INSTALL_CORACLE_AS_K3S") || replaces_k3s();
-        k3s::adopt_variables(&mut environment, is_k3s);
+        let spellings = k3s::adopt_variables(&mut environment, is_k3s);
         let mut options = Options {
             role: None,
             given: Settings::default(),
@@ -51,6 +53,7 @@ impl Options {
             is_k3s,
             timeout: DEFAULT_TIMEOUT,
             environment,
+            spellings,
         };
         if let Some(value) = options.text("INSTALL_CORACLE_TIMEOUT") {
             let seconds =
@@ -62,7 +65,7 @@ impl Options {
         }
         let first = quoting::split(options.text("INSTALL_CORACLE_EXEC").unwrap_or_default(), Backslash::Literal);
         if first.unclosed.is_some() {
-            return Err(InstallError::UnclosedQuote("INSTALL_CORACLE_EXEC".to_owned()));
+            return Err(InstallError::UnclosedQuote(options.spelling("INSTALL_CORACLE_EXEC")));
         }
         let words = options.take_own_flags(schema, [&first.words[..], arguments].concat())?;
         options.given = Settings::given(schema, &words, &options.environment)?;
@@ -107,9 +110,18 @@ impl Options {
         is_on(&self.environment, name)
     }
 
+    /// The name under which the user has set a variable.
+    pub fn spelling(&self, name: &str) -> String {
+        self.spellings.get(name).map_or(name, String::as_str).to_owned()
+    }
+
     /// The error about the value of a variable.
-    pub fn invalid(&self, name: &'static str, expected: &'static str) -> InstallError {
-        InstallError::Variable { name, value: self.text(name).unwrap_or_default().to_owned(), expected }
+    pub fn invalid(&self, name: &str, expected: &'static str) -> InstallError {
+        InstallError::Variable {
+            name: self.spelling(name),
+            value: self.text(name).unwrap_or_default().to_owned(),
+            expected,
+        }
     }
 
     pub fn enables(&self) -> bool {

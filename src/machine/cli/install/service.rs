@@ -1,6 +1,5 @@
 //! The service that a run installs: its name, its init system and its files.
 
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use coracle_common::child;
@@ -13,7 +12,7 @@ use super::binary::Binary;
 use super::error::InstallError;
 use super::options::Options;
 use super::templates::{self, Definition};
-use super::{Plan, k3s, quoting};
+use super::{Plan, k3s, quoting, restart};
 use crate::cli::client::print_line;
 use crate::cli::kubectl;
 use crate::cli::uninstall::SCRIPTS;
@@ -107,8 +106,8 @@ pub fn start_file(data_dir: &Path, role: Role) -> PathBuf {
     data_dir.join(role.name()).join("start")
 }
 
-/// Writes the files of the service, and returns whether any has changed.
-pub fn write(plan: &Plan) -> Result<bool, InstallError> {
+/// Writes the files of the service.
+pub fn write(plan: &Plan) -> Result<(), InstallError> {
     let Plan { service, settings, effective, .. } = plan;
     let (arguments, variables, data_dir) = (settings.arguments(), settings.environment_file(), &effective.data_dir);
     let definition = Definition {
@@ -148,22 +147,10 @@ pub fn write(plan: &Plan) -> Result<bool, InstallError> {
         }
         Init::None => {}
     }
-    let mut has_changed = false;
     for (path, content, mode) in contents {
-        has_changed |= write_if_changed(&path, &content, mode)?;
+        restart::write_if_changed(plan, &path, &content, mode)?;
     }
-    Ok(has_changed)
-}
-
-/// Returns whether it has written the file.
-pub fn write_if_changed(path: &Path, content: &str, mode: u32) -> Result<bool, FileError> {
-    if files::read(path)?.is_some_and(|found| found == content.as_bytes()) {
-        return Ok(false);
-    }
-    files::write(path, content.as_bytes(), mode)?;
-    // The umask may have narrowed the mode.
-    std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).map_err(failed("set the mode of", path))?;
-    Ok(true)
+    Ok(())
 }
 
 /// What `systemctl` prints, whatever its exit code is.

@@ -39,6 +39,8 @@ pub struct Settings {
     pub variables: BTreeMap<String, String>,
     /// The names and lines of variables that were added by hand, such as `PATH`. They are only copied.
     pub foreign: Vec<(String, String)>,
+    /// The names of the flags that have become variables.
+    pub moved: Vec<String>,
 }
 
 impl Schema {
@@ -112,6 +114,18 @@ impl Schema {
 }
 
 impl Flag {
+    /// How a message names it. It never includes the value, which a flag with one hyphen may have attached.
+    fn spelling(&self) -> String {
+        let typed = self.words[0].split('=').next().unwrap_or_default();
+        if self.key == STRAY {
+            return "that belongs to no flag".to_owned();
+        }
+        if typed.starts_with("--") || typed.len() == 2 {
+            return typed.escape_default().to_string();
+        }
+        format!("--{}", self.name.escape_default())
+    }
+
     /// Whether it names a file that the installer wrote for a token, and that is gone or has moved with the data directory.
     pub fn names_lost_token(&self) -> bool {
         let path = self.value.as_deref().map(std::path::Path::new);
@@ -131,10 +145,10 @@ impl Settings {
         for flag in &settings.flags {
             // It would end the line of a service's file, and the rest would be a directive.
             if flag.words.concat().contains(['\n', '\r']) {
-                return Err(InstallError::LineBreak(format!("the argument --{}", flag.name.escape_default())));
+                return Err(InstallError::LineBreak(format!("the argument {}", flag.spelling())));
             }
             if flag.value.is_none() && schema.variable_of_secret(flag).is_some() {
-                return Err(InstallError::MissingValue(format!("--{}", flag.name)));
+                return Err(InstallError::MissingValue(flag.spelling()));
             }
         }
         settings.variables = environment.clone();
@@ -160,6 +174,7 @@ impl Settings {
             }
             self.variables.retain(|name, _| schema.key(name) != flag.key);
             self.variables.insert(variable, value.clone());
+            self.moved.push(flag.name.clone());
             false
         });
     }
@@ -235,7 +250,9 @@ mod tests {
         let settings = given("--etcd-s3-proxy http://me:pass@proxy --acme-directory https://ca").unwrap();
         assert_eq!(settings.arguments(), ["--acme-directory", "https://ca"]);
         assert_eq!(settings.environment_file(), "CORACLE_SNAPSHOT_S3_PROXY=\"http://me:pass@proxy\"\n");
-        assert!(matches!(given("--token"), Err(InstallError::MissingValue(_))));
+        for flag in ["--token", "-t", "--etcd-s3-secret-key"] {
+            assert!(matches!(given(flag), Err(InstallError::MissingValue(named)) if named == flag), "{flag}");
+        }
         assert!(matches!(given("--token=a --token-file=/b"), Err(InstallError::TwoTokens)));
     }
 }

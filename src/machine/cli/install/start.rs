@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 
 use super::error::InstallError;
 use super::service::{Init, ask_systemd, start_file};
-use super::{Plan, quoting, wait};
+use super::{Plan, quoting, restart, wait};
 use crate::cli::client::print_line;
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -40,13 +40,18 @@ impl Started {
     }
 }
 
-pub fn run(plan: &Plan, has_changed: bool) -> Result<Started, InstallError> {
-    match plan.service.init {
-        Init::Systemd if plan.options.enables() => on_systemd(plan, has_changed),
-        Init::OpenRc if plan.options.enables() => on_openrc(plan, has_changed).map(|()| Started::Nothing),
-        Init::None if plan.options.starts() => in_background(plan, has_changed),
-        _ => Ok(Started::Nothing),
+pub fn run(plan: &Plan) -> Result<Started, InstallError> {
+    let has_changed = restart::is_required(plan) || plan.options.is_on("INSTALL_CORACLE_FORCE_RESTART");
+    let started = match plan.service.init {
+        Init::Systemd if plan.options.enables() => on_systemd(plan, has_changed)?,
+        Init::OpenRc if plan.options.enables() => on_openrc(plan, has_changed).map(|()| Started::Nothing)?,
+        Init::None if plan.options.starts() => in_background(plan, has_changed)?,
+        _ => Started::Nothing,
+    };
+    if plan.options.starts() {
+        restart::finish(plan)?;
     }
+    Ok(started)
 }
 
 fn on_systemd(plan: &Plan, has_changed: bool) -> Result<Started, InstallError> {
@@ -134,7 +139,7 @@ fn in_background(plan: &Plan, has_changed: bool) -> Result<Started, InstallError
 }
 
 /// The process of the data directory, if it runs the installed binary.
-fn running(plan: &Plan) -> Option<i32> {
+pub fn running(plan: &Plan) -> Option<i32> {
     let pid = DataDirLock::holder(&plan.effective.data_dir)?;
     let program = PathBuf::from(program_of(pid)?.trim_end_matches(DELETED));
     (program == plan.binary.path.canonicalize().ok()?).then_some(pid)
