@@ -40,7 +40,7 @@ fn enqueue_pods(queue: &Arc<Queue>, pods: &Arc<Informer>) -> Subscription {
 }
 
 /// A claim that went has to come back while its pod is there.
-fn enqueue_owner_of_claim(queue: &Arc<Queue>, claims: &Arc<Informer>) -> Subscription {
+pub fn enqueue_owner_of_claim(queue: &Arc<Queue>, claims: &Arc<Informer>) -> Subscription {
     let queue = queue.clone();
     claims.subscribe(move |delta| {
         if let (Some(claim), None) = (&delta.old, &delta.new)

@@ -18,6 +18,8 @@ use coracle_controller_runtime::{Controller, Events, Queue, Term, enqueue_self};
 use futures::future::join;
 use tokio::sync::Notify;
 
+use crate::ephemeral::enqueue_owner_of_claim;
+
 /// Starts the loops with the first claim, or the first pod that wants one.
 pub fn start(term: &Term) {
     let api = term.api("resource-claim-controller");
@@ -66,7 +68,7 @@ fn loops(api: Api, events: &Events) -> (Controller, Controller) {
         needs: vec![pods.clone(), claims.clone(), templates.clone()],
         subscriptions: vec![
             enqueue_pods(&pods, &pod_queue, &claim_queue),
-            enqueue_owner_of_deleted(&claims, &pod_queue),
+            enqueue_owner_of_claim(&pod_queue, &claims),
             enqueue_users_of_template(&templates, &pods, &pod_queue),
         ],
         queue: pod_queue,
@@ -101,18 +103,6 @@ fn enqueue_pods(pods: &Arc<Informer>, pod_queue: &Arc<Queue>, claim_queue: &Arc<
             } else if let Ok(pod) = pod.decode() {
                 all_claims(&pod).into_iter().filter_map(|entry| entry.claim).for_each(|key| claim_queue.add(key));
             }
-        }
-    })
-}
-
-/// A generated claim that went has to come back while its pod is there.
-fn enqueue_owner_of_deleted(claims: &Arc<Informer>, queue: &Arc<Queue>) -> Subscription {
-    let queue = queue.clone();
-    claims.subscribe(move |delta| {
-        if let (Some(claim), None) = (&delta.old, &delta.new)
-            && let Some(owner) = claim.controller().filter(|owner| owner.kind == "Pod")
-        {
-            queue.add(Key::new(claim.key.namespace(), &owner.name));
         }
     })
 }
