@@ -118,7 +118,7 @@ async fn begin(
             false => None,
         };
         let member = Member::new(id, &settings.node.name, address);
-        let named = Some(settings.named.texts().into_keys().collect());
+        let named = settings.named.texts().into_keys().collect();
         let (wanted, cluster_versions) = (settings.named.over(Agreement::of(settings)), Some(CLUSTER_VERSIONS));
         let request = ServerRequest {
             member,

@@ -30,13 +30,10 @@ pub struct Revoked {
     /// Servers that have not confirmed it; they enforce it when they have caught up.
     pub unconfirmed: Vec<String>,
     /// `namespace/name` of the Secrets that its pods name.
-    #[serde(default)]
     pub pod_secrets: Vec<String>,
     /// The same for ingress routes.
-    #[serde(default)]
     pub route_secrets: Vec<String>,
     /// The steps after the revocation itself that are not complete.
-    #[serde(default)]
     pub incomplete: Vec<String>,
 }
 

@@ -159,8 +159,7 @@ fn join(bytes: &[u8]) {
     let _ = serde_json::from_str::<AgentResponse>(body);
     let _ = serde_json::from_str::<AgentRequest>(body);
     if let Ok(request) = serde_json::from_str::<ServerRequest>(body) {
-        let _ =
-            (request.member.peer(), join_refusals(&Default::default(), &request.settings, request.named.as_deref()));
+        let _ = (request.member.peer(), join_refusals(&Default::default(), &request.settings, &request.named));
     }
 }
 

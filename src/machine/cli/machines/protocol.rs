@@ -67,7 +67,6 @@ pub struct Machine {
     pub has_started: bool,
     pub is_running: bool,
     /// Whether its process reports that another machine holds its identity, or may hold it.
-    #[serde(default)]
     pub may_be_copy: bool,
     pub identity: Option<Identity>,
 }

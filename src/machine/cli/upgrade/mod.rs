@@ -113,12 +113,7 @@ pub fn run(args: &UpgradeArgs) -> anyhow::Result<ExitCode> {
 
 /// The credential is read for each request: the server writes a new one when it restarts.
 fn call<T: DeserializeOwned>(instance: &Instance, endpoint: Endpoint<(), T>) -> anyhow::Result<T> {
-    Client::open(instance)?.invoke(endpoint).map_err(|error| match code(&error) {
-        Some(StatusCode::NOT_FOUND) => anyhow::anyhow!(
-            "the running server is older than `coracle upgrade`: upgrade each machine once with install.sh or its package"
-        ),
-        _ => error,
-    })
+    Client::open(instance)?.invoke(endpoint)
 }
 
 fn code(error: &anyhow::Error) -> Option<StatusCode> {

@@ -188,8 +188,8 @@ pub fn plan(
 }
 
 /// Why a server that names these values cannot join the cluster.
-pub fn join_refusals(cluster: &Agreement, joiner: &Agreement, named: Option<&[String]>) -> Vec<String> {
-    let is_named = |setting: &Setting| named.is_none_or(|flags| flags.iter().any(|flag| flag == setting.flag()));
+pub fn join_refusals(cluster: &Agreement, joiner: &Agreement, named: &[String]) -> Vec<String> {
+    let is_named = |setting: &Setting| named.iter().any(|flag| flag == setting.flag());
     let fixed =
         Named { settings: Setting::FIXED_AT_JOIN.into_iter().filter(is_named).collect(), values: joiner.clone() };
     let differing = fixed.differing(cluster);
@@ -197,7 +197,7 @@ pub fn join_refusals(cluster: &Agreement, joiner: &Agreement, named: Option<&[St
         return differing.iter().map(|setting| setting.difference(cluster, joiner)).collect();
     }
     // A change that the server would be refused once it is a member.
-    let masks = [Setting::MaskIpv4, Setting::MaskIpv6].into_iter().filter(|mask| named.is_some() && is_named(mask));
+    let masks = [Setting::MaskIpv4, Setting::MaskIpv6].into_iter().filter(is_named);
     conflicts(&Named { settings: masks.collect(), ..fixed }.over(cluster.clone()))
 }
 
@@ -298,9 +298,12 @@ mod tests {
             Agreement { loadbalancer_pool: "192.0.2.9".into(), node_cidr_mask_size_ipv4: 8, ..Agreement::default() };
         let pool = "--loadbalancer-pool: the cluster has none, this server 192.0.2.9";
         let range = "--cluster-cidr: the cluster has 10.50.0.0/16, this server 10.42.0.0/16";
-        assert_eq!(join_refusals(&cluster, &joiner, None), [range, pool]);
-        assert_eq!(join_refusals(&cluster, &joiner, Some(&["loadbalancer-pool".into()])), [pool]);
-        assert_eq!(join_refusals(&cluster, &joiner, Some(&[])), [""; 0]);
-        assert_eq!(join_refusals(&cluster, &joiner, Some(&["node-cidr-mask-size-ipv4".into()])).len(), 1);
+        assert_eq!(
+            join_refusals(&cluster, &joiner, &["cluster-cidr".into(), "loadbalancer-pool".into()]),
+            [range, pool]
+        );
+        assert_eq!(join_refusals(&cluster, &joiner, &["loadbalancer-pool".into()]), [pool]);
+        assert_eq!(join_refusals(&cluster, &joiner, &[]), [""; 0]);
+        assert_eq!(join_refusals(&cluster, &joiner, &["node-cidr-mask-size-ipv4".into()]).len(), 1);
     }
 }

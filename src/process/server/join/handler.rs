@@ -232,7 +232,7 @@ impl JoinHandler {
             return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
         }
         let settings = cluster_settings::current(&self.cluster).map_err(Status::internal)?;
-        let differences = change::join_refusals(&settings, &request.settings, request.named.as_deref());
+        let differences = change::join_refusals(&settings, &request.settings, &request.named);
         if !differences.is_empty() {
             let why = format!("all servers of a cluster need the same settings: {}", differences.join("; "));
             return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));

@@ -18,9 +18,9 @@ pub struct ServerRequest {
     pub member: Member,
     /// Its flags.
     pub settings: Agreement,
-    /// The flags that it names; it takes the cluster's values for the others. Without this list it insists on all.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub named: Option<Vec<String>>,
+    /// The flags that it names; it takes the cluster's values for the others.
+    #[serde(default)]
+    pub named: Vec<String>,
     /// Secret of the node of this name, when the server runs one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_secret: Option<String>,
