@@ -12,7 +12,7 @@ mod release;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{PODS, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS};
-use coracle_apimachinery::client::{Api, Informer, Informers, Key, Object, Subscription};
+use coracle_apimachinery::client::{Api, Informer, Informers, Object, Subscription};
 use coracle_apimachinery::device_claim::all_claims;
 use coracle_controller_runtime::{Controller, Events, Queue, Term, enqueue_self};
 use futures::future::join;
