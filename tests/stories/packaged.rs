@@ -323,3 +323,18 @@ fn the_next_run_restarts_the_service_of_an_installer_that_was_killed() {
     let output = with_package(&Machine::new(), &format!("{WITHOUT_PACKAGE}\n{script}"));
     assert_eq!(output.matches("is already running; nothing has changed").count(), 3, "{output}");
 }
+
+#[test]
+fn uninstall_finds_the_service_of_a_binary_in_another_directory() {
+    let script = r#"rm /usr/local/bin/coracle
+        mkdir -p /run/systemd/system /opt/own /var/lib/coracle/server /var/lib/custom/server
+        cp "$0" /opt/own/coracle
+        export INSTALL_CORACLE_BIN_DIR=/opt/own INSTALL_CORACLE_SKIP_START=true
+        /opt/own/coracle install --disable-agent --data-dir /var/lib/custom
+        /opt/own/coracle uninstall --yes
+        test -d /var/lib/coracle/server
+        test ! -e /etc/systemd/system/coracle.service
+        test ! -e /opt/own/coracle"#;
+    let output = with_package(&Machine::new(), &format!("{WITHOUT_PACKAGE}\n{script}"));
+    assert!(output.contains("removed the instance in /var/lib/custom"), "{output}");
+}

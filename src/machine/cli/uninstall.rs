@@ -11,6 +11,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
@@ -53,10 +54,11 @@ pub(super) const K3S_TRACES: [&str; 2] = ["server/cred", "agent/client-ca.crt"];
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn layout() -> Layout<'static> {
+    static OWN_BINARY: LazyLock<PathBuf> = LazyLock::new(|| std::env::current_exe().unwrap_or_else(|_| BINARY.into()));
     let by_script = [BINARY, OTHER_BINARY].into_iter().find(|binary| Path::new(binary).exists());
     let format = std::fs::read_to_string(PACKAGE_MARKER).ok().filter(|_| by_script.is_none());
     let package = format.map(|format| Package { format: format.trim().to_owned(), units: PACKAGED_UNITS.as_ref() });
-    Layout {
+    let usual = Layout {
         units: UNITS.as_ref(),
         scripts: SCRIPTS.as_ref(),
         binary: by_script.unwrap_or(if package.is_some() { PACKAGED_BINARY } else { BINARY }).as_ref(),
@@ -64,7 +66,10 @@ fn layout() -> Layout<'static> {
         config: CONFIG.as_ref(),
         data_dir: DATA_DIR.as_ref(),
         syntax: Syntax::Strict,
-    }
+    };
+    // `INSTALL_CORACLE_BIN_DIR` may have put this binary elsewhere. A service that runs it proves that.
+    let own = Layout { binary: OWN_BINARY.as_path(), package: None, ..usual };
+    if usual.units().is_empty() && !own.units().is_empty() { own } else { usual }
 }
 
 /// The data folder that `config` names; without one, that of the installed service or of the default configuration.
