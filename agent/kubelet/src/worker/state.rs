@@ -17,7 +17,7 @@ use coracle_runtime::ContainerState;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::time::Instant;
 
-use super::api_status::ApiStatus;
+use super::api_status::{ApiStatus, CONFIRMATION_TIMEOUT};
 use super::event::{Action, Event, Outcome, PodFailure, Suspension};
 use super::refresh::RefreshSchedule;
 use super::resizing::Resizing;
@@ -315,7 +315,10 @@ impl PodState {
                 self.deletion = Deletion::NotYet;
                 self.try_later(facts);
             }
-            Event::Deleted(_) => self.deletion = Deletion::Done,
+            Event::Deleted(_) => {
+                self.deletion = Deletion::Done;
+                self.retry_at = self.awaits_removal().then(|| facts.instant + CONFIRMATION_TIMEOUT);
+            }
         }
         actions.push(Action::Observe);
         actions
@@ -338,6 +341,11 @@ impl PodState {
     /// Whether there is anything in the API to write to.
     fn is_reported(&self) -> bool {
         !self.removed && self.deletion != Deletion::Done
+    }
+
+    /// Whether the API has removed the pod, and the watch has yet to say so. It never does if a restore comes first.
+    fn awaits_removal(&self) -> bool {
+        self.deletion == Deletion::Done && self.pod.metadata.finalizers.as_ref().is_none_or(Vec::is_empty)
     }
 
     fn is_settled(&self) -> bool {
@@ -651,6 +659,9 @@ impl PodState {
             return;
         }
         let wanted = self.pod.metadata.deletion_timestamp.is_some() && !self.removed;
+        if self.awaits_removal() {
+            self.deletion = Deletion::NotYet;
+        }
         if wanted && self.deletion == Deletion::NotYet && self.is_settled() {
             self.deletion = Deletion::Requested;
             actions.push(Action::Delete);

@@ -121,6 +121,27 @@ async fn a_pod_leaves_the_api_after_its_volumes_and_its_last_status() {
 }
 
 #[tokio::test]
+async fn a_deletion_that_the_watch_never_delivers_is_repeated_unless_a_finalizer_holds_the_pod() {
+    let nothing = || Event::Observed(Some(Observed::default()));
+    for (finalizers, repeated) in [(json!([]), vec![Action::Delete]), (json!(["a.example/b"]), vec![])] {
+        let (mut state, mut facts) = (state(), facts());
+        let metadata = json!({"deletionTimestamp": "2027-01-15T08:00:00Z", "finalizers": finalizers});
+        let deleted = Event::Updated(Wanted::new(pod(metadata)));
+        for event in [deleted, Event::Ended(Outcome::TornDown(true))] {
+            state.step(event, &facts);
+            state.step(nothing(), &facts);
+        }
+        state.step(Event::Reported(Box::new(Ok(None))), &facts);
+        assert_eq!(work(state.step(nothing(), &facts)), [Action::Delete]);
+        state.step(Event::Deleted(Ok(())), &facts);
+        assert_eq!(work(state.step(nothing(), &facts)), []);
+        facts.instant += CONFIRMATION_TIMEOUT;
+        assert_eq!(state.wake_at(&facts), (!repeated.is_empty()).then_some(facts.instant));
+        assert_eq!(work(state.step(nothing(), &facts)), repeated);
+    }
+}
+
+#[tokio::test]
 async fn a_pod_that_the_node_ends_fails_with_the_reason_and_gets_no_more_time_than_that() {
     let (mut state, facts) = (state(), facts());
     let failure =
