@@ -46,6 +46,7 @@ mod kubectl_sources;
 mod leaks;
 mod life;
 mod machines;
+mod memory_cap;
 mod messages;
 mod modern_linux;
 mod monitoring;

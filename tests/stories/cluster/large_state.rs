@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::hosts::{Cluster, Role};
 use crate::assert_eventually;
+use crate::memory_cap::MemoryCap;
 use crate::peak_memory::PeakMemory;
 
 const FIRST: usize = 0;
@@ -36,6 +37,12 @@ fn lose_state(cluster: &mut Cluster) {
 #[test]
 #[ignore = "takes minutes"]
 fn a_server_starts_and_catches_up_in_less_memory_than_its_objects() {
+    // While a server writes a snapshot, deleted objects may take an eighth of its memory. Without a cap, the peak of the server
+    // that joins would depend on this machine's size and on how long the snapshot takes.
+    let cap = match MemoryCap::new(256) {
+        Ok(cap) => cap,
+        Err(error) => return coracle_golden::skip(&format!("no memory cgroup can be created: {error}")),
+    };
     let mut cluster = Cluster::of(1, 0, &["--disable-agent"]);
     // The store cannot compress it much.
     let text: String = (0..OBJECT_BYTES).map(|_| rand::random_range('a'..='z')).collect();
@@ -56,6 +63,7 @@ fn a_server_starts_and_catches_up_in_less_memory_than_its_objects() {
         assert_eq!(cluster.call(FIRST, Method::DELETE, &format!("{CONFIG_MAPS}/large{n}"), None).unwrap().0, 200);
     }
     let second = cluster.add(Role::Server, &["--disable-agent"]);
+    cluster.hosts[second].launcher = cap.launcher();
     peaks.push(("join after deletions", peak_of_start(&mut cluster, second)));
     lose_state(&mut cluster);
     peaks.push(("rebuild after deletions", peak_of_start(&mut cluster, FIRST)));

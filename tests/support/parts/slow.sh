@@ -72,7 +72,7 @@ part_faults() {
 }
 short_faults() {
 	KILLS=10 LEAK_ROUNDS=2 STATE_FILES='Truncate: server/db/member.json' stories --test-threads=2 --ignored --nocapture \
-		cluster::kill::a_hundred_ leaks::killed_ cluster::state_files::each_
+		cluster::kill::a_hundred_ leaks::killed_ cluster::state_files::each_ cluster::large_state::
 }
 
 previous_release=08d1eb75

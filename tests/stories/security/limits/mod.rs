@@ -4,7 +4,6 @@
 mod api;
 mod client;
 mod latency;
-mod memory_cap;
 mod stored;
 
 use crate::harness::Server;

@@ -1,9 +1,9 @@
 //! A server starts with whatever it has stored.
 
 use super::client::{CORE, Client};
-use super::memory_cap::MemoryCap;
 use crate::assert_eventually;
 use crate::harness::Server;
+use crate::memory_cap::MemoryCap;
 use crate::peak_memory::PeakMemory;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -50,7 +50,8 @@ fn a_server_under_a_memory_cap_refuses_what_it_could_not_restart_with() {
     };
     let mut server = Server::start(&["--disable-agent"]);
     server.stop();
-    server.start_by(cap.enclose(&server.command()));
+    server.launcher = cap.launcher();
+    server.start_again();
     assert_eventually!(60, "pods can be created", server.kubectl_try(&["get", "serviceaccount", "default"]));
     // These pods do not compress, and their footprint is hardly more than their length.
     let pod = || {
@@ -71,7 +72,7 @@ fn a_server_under_a_memory_cap_refuses_what_it_could_not_restart_with() {
     assert!(status.contains("namespace default takes"), "{status}");
 
     server.kill9();
-    server.start_by(cap.enclose(&server.command()));
+    server.start_again();
     let memory = PeakMemory::watch(&server.data_dir());
     assert_serves_another_namespace(&server);
     assert!(cap.contains(server.pid()));

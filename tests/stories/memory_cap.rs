@@ -3,7 +3,6 @@
 use std::fs;
 use std::io;
 use std::path::PathBuf;
-use std::process::Command;
 
 /// Drop it after the processes in it.
 pub struct MemoryCap(PathBuf);
@@ -26,12 +25,9 @@ impl MemoryCap {
         Ok(cap)
     }
 
-    /// Makes `command` run in the cgroup from its first instruction.
-    pub fn enclose(&self, command: &Command) -> Command {
-        let mut shell = Command::new("sh");
-        shell.args(["-ec", r#"echo $$ >"$0/cgroup.procs"; exec "$@""#]).arg(&self.0);
-        shell.arg(command.get_program()).args(command.get_args());
-        shell
+    /// For `Machine::launcher`. The program runs in the cgroup from its first instruction.
+    pub fn launcher(&self) -> Vec<String> {
+        ["sh", "-ec", r#"echo $$ >"$0/cgroup.procs"; exec "$@""#, self.0.to_str().unwrap()].map(String::from).into()
     }
 
     pub fn contains(&self, pid: u32) -> bool {
