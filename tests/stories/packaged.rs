@@ -39,6 +39,8 @@ fn uninstall_and_the_installer_leave_the_files_of_a_package() {
     let output = with_package(
         &machine,
         "! INSTALL_CORACLE_SKIP_START=true INSTALL_CORACLE_URL=/nonexistent sh \"$2\"
+        rm /usr/bin/coracle
+        cp \"$0\" /usr/bin/coracle
         /usr/bin/coracle uninstall --yes
         ls /usr/bin/coracle /usr/lib/systemd/system/coracle.service /etc/init.d/coracle /usr/lib/coracle/packaged
         test ! -e /etc/coracle
@@ -325,16 +327,20 @@ fn the_next_run_restarts_the_service_of_an_installer_that_was_killed() {
 }
 
 #[test]
-fn uninstall_finds_the_service_of_a_binary_in_another_directory() {
+fn uninstall_finds_a_binary_and_its_service_in_other_directories() {
     let script = r#"rm /usr/local/bin/coracle
-        mkdir -p /run/systemd/system /opt/own /var/lib/coracle/server /var/lib/custom/server
-        cp "$0" /opt/own/coracle
+        mkdir -p /run/systemd/system /opt/own /var/lib/coracle/server
         export INSTALL_CORACLE_BIN_DIR=/opt/own INSTALL_CORACLE_SKIP_START=true
-        /opt/own/coracle install --disable-agent --data-dir /var/lib/custom
-        /opt/own/coracle uninstall --yes
-        test -d /var/lib/coracle/server
-        test ! -e /etc/systemd/system/coracle.service
-        test ! -e /opt/own/coracle"#;
+        for units in /etc/systemd/system /usr/local/lib/systemd/system; do
+            mkdir -p /var/lib/custom/server
+            cp "$0" /opt/own/coracle
+            INSTALL_CORACLE_SYSTEMD_DIR=$units /opt/own/coracle install --disable-agent --data-dir /var/lib/custom
+            test -e $units/coracle.service
+            /opt/own/coracle uninstall --yes
+            test -d /var/lib/coracle/server
+            test ! -e $units/coracle.service
+            test ! -e /opt/own/coracle
+        done"#;
     let output = with_package(&Machine::new(), &format!("{WITHOUT_PACKAGE}\n{script}"));
-    assert!(output.contains("removed the instance in /var/lib/custom"), "{output}");
+    assert_eq!(output.matches("removed the instance in /var/lib/custom").count(), 2, "{output}");
 }

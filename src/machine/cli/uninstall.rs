@@ -40,6 +40,9 @@ use crate::configuration::flags::standard_dirs;
 use crate::configuration::{CONFIG, KUBECONFIG};
 
 const UNITS: &str = "/etc/systemd/system";
+/// Where systemd looks for units, so `INSTALL_CORACLE_SYSTEMD_DIR` names one of these.
+const UNIT_DIRECTORIES: [&str; 5] =
+    [UNITS, "/run/systemd/system", "/usr/local/lib/systemd/system", PACKAGED_UNITS, "/lib/systemd/system"];
 pub(super) const SCRIPTS: &str = "/etc/init.d";
 pub(super) const BINARY: &str = "/usr/local/bin/coracle";
 /// Where the installer puts the binary when `/usr` is read-only.
@@ -67,9 +70,23 @@ fn layout() -> Layout<'static> {
         data_dir: DATA_DIR.as_ref(),
         syntax: Syntax::Strict,
     };
-    // `INSTALL_CORACLE_BIN_DIR` may have put this binary elsewhere. A service that runs it proves that.
-    let own = Layout { binary: OWN_BINARY.as_path(), package: None, ..usual };
-    if usual.units().is_empty() && !own.units().is_empty() { own } else { usual }
+    if !usual.units().is_empty() {
+        return usual;
+    }
+    // The installer may have put the units or this binary elsewhere. A service that runs the binary proves that.
+    for binary in [usual.binary, OWN_BINARY.as_path()] {
+        // A package has services too, whose files are not ours to remove.
+        if binary == Path::new(PACKAGED_BINARY) && Path::new(PACKAGE_MARKER).exists() {
+            continue;
+        }
+        for units in UNIT_DIRECTORIES {
+            let other = Layout { units: Path::new(units), binary, package: None, ..usual };
+            if !other.units().is_empty() {
+                return other;
+            }
+        }
+    }
+    usual
 }
 
 /// The data folder that `config` names; without one, that of the installed service or of the default configuration.
