@@ -273,10 +273,7 @@ impl PodState {
             Event::Woken => {}
             Event::CopyOutdated => self.saved = None,
             Event::Updated(wanted) => self.update(wanted, &mut actions),
-            Event::VolumesOutdated => {
-                self.refresh.is_outdated = true;
-                self.retry_at = None;
-            }
+            Event::VolumesOutdated => self.outdate_volumes(),
             Event::Probed(verdict) => {
                 self.probes.set(&verdict.id, verdict.kind, verdict.success);
             }
@@ -361,6 +358,14 @@ impl PodState {
         device_claim::has_claims(&self.pod) && !self.torn_down && status::is_terminal(self.status.phase.as_deref())
     }
 
+    fn outdate_volumes(&mut self) {
+        self.refresh.is_outdated = true;
+        // A late change of a removed pod is no reason to repeat its deletion.
+        if !self.awaits_removal() {
+            self.retry_at = None;
+        }
+    }
+
     fn try_later(&mut self, facts: &Facts) {
         let is_soon = std::mem::take(&mut self.awaits_plugin) || self.resizing.error.is_some();
         let longest = if is_soon { RESIZE_RETRY_DELAY } else { Duration::MAX };
@@ -403,8 +408,7 @@ impl PodState {
         self.pod = wanted.pod;
         self.mirror = wanted.mirror;
         if changed || is_resized {
-            self.refresh.is_outdated = true;
-            self.retry_at = None;
+            self.outdate_volumes();
             self.not_before.clear();
             if self.stage == Stage::Running && !self.removed {
                 self.saved = None;

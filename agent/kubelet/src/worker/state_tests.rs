@@ -134,6 +134,7 @@ async fn a_deletion_that_the_watch_never_delivers_is_repeated_unless_a_finalizer
         state.step(Event::Reported(Box::new(Ok(None))), &facts);
         assert_eq!(work(state.step(nothing(), &facts)), [Action::Delete]);
         state.step(Event::Deleted(Ok(())), &facts);
+        state.step(Event::VolumesOutdated, &facts);
         assert_eq!(work(state.step(nothing(), &facts)), []);
         facts.instant += CONFIRMATION_TIMEOUT;
         assert_eq!(state.wake_at(&facts), (!repeated.is_empty()).then_some(facts.instant));
