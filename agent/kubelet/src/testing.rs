@@ -180,6 +180,7 @@ struct ApiState {
     /// Every change with its version, as watches send it.
     log: Vec<(u64, String)>,
     events: Vec<String>,
+    undoes_deletion: bool,
 }
 
 impl Default for FakeApi {
@@ -265,6 +266,11 @@ impl FakeApi {
         self.state.lock().objects.remove(&pod_path(name)).unwrap();
     }
 
+    /// Accepts the next deletion and keeps the object, as when a restore undoes it before its event is sent.
+    pub fn undo_next_deletion(&self) {
+        self.state.lock().undoes_deletion = true;
+    }
+
     /// Changes of pods from a version on; the others that a node watches never change here.
     fn watch(&self, since: u64) -> Body {
         let (api, changes) = (self.clone(), self.changes.subscribe());
@@ -335,6 +341,7 @@ impl FakeApi {
                 merge(&mut object["status"], &body["status"]);
                 (200, self.put(path, object))
             }
+            Method::DELETE if std::mem::take(&mut self.state.lock().undoes_deletion) => (200, json!({})),
             Method::DELETE => self.remove(path).map_or_else(|| status(404, "NotFound"), |object| (200, object)),
             _ => status(405, "MethodNotAllowed"),
         }

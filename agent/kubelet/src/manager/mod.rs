@@ -30,13 +30,14 @@ use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::Instrument as _;
 
 use super::admission;
 use super::admission::queue::Queue;
 use super::context::Context;
+use super::worker::api_status::CONFIRMATION_TIMEOUT;
 use super::worker::{Admission, Handle, PodStatuses, Wanted, Worker, set_aside};
 use crate::admission::resize;
 use crate::manager::static_pods::StaticPods;
@@ -67,6 +68,8 @@ pub struct Manager {
     listed: Option<BTreeSet<String>>,
     /// Mirrors of static pods, by their own uid.
     mirrors: BTreeMap<String, Arc<Pod>>,
+    /// The removals of orphaned mirrors, by uid. Each is repeated until the watch confirms it, because a restore may undo it.
+    removals: BTreeMap<String, DropGuard>,
     /// Static pods that wait until another one of their name has ended, by uid.
     successors: BTreeMap<String, Pod>,
     /// New pods of the API that have not been judged yet.
@@ -93,6 +96,7 @@ impl Manager {
             restored: BTreeMap::new(),
             listed: None,
             mirrors: BTreeMap::new(),
+            removals: BTreeMap::new(),
             successors: BTreeMap::new(),
             resizes: Vec::new(),
             synced: false,
@@ -219,12 +223,14 @@ impl Manager {
             }
             Event::Deleted(object) if self.mirrors.contains_key(&object.uid) => self.forget_mirror(&object.uid),
             Event::Deleted(object) => {
+                self.removals.remove(&object.uid);
                 let last = read_pod(&object.json).ok();
                 self.remove(&object.uid, last);
             }
             Event::Synced => {
                 let listed = self.listed.take().unwrap_or_default();
                 self.queue.retain(|uid| listed.contains(uid));
+                self.removals.retain(|uid, _| listed.contains(uid));
                 let gone = |uid: &&String| !listed.contains(*uid);
                 for uid in self.mirrors.keys().filter(gone).cloned().collect::<Vec<_>>() {
                     self.forget_mirror(&uid);
@@ -249,6 +255,7 @@ impl Manager {
     /// A pod exists or has changed.
     fn apply(&mut self, pod: Pod) {
         let uid = containers::uid(&pod).to_owned();
+        self.removals.remove(&uid);
         // What runs as a pod of its own is no mirror, whatever its annotations have become.
         if let Some(source) = mirror::source(&pod).filter(|_| !self.workers.contains_key(&uid)) {
             let source = source.to_owned();
@@ -381,15 +388,24 @@ impl Manager {
             let runs = workers.get(uid).is_some_and(|handle| mirror::is_of(mirror, &handle.wanted.borrow().pod));
             !runs && !successors.get(uid).is_some_and(|pod| mirror::is_of(mirror, pod))
         };
-        for (_, mirror) in self.mirrors.extract_if(.., |_, mirror| is_orphan(mirror)) {
-            let (api, shutdown) = (self.context.api.clone(), self.shutdown.clone());
+        for (uid, mirror) in self.mirrors.extract_if(.., |_, mirror| is_orphan(mirror)) {
+            let (api, end) = (self.context.api.clone(), self.shutdown.child_token());
+            self.removals.insert(uid, end.clone().drop_guard());
             self.tasks.spawn(coracle_tasks::boxed(async move {
                 let mut retry = Backoff::new(MIRROR_RETRY.0, MIRROR_RETRY.1);
-                while let Err(error) = mirror::remove(&api, &mirror).await {
-                    tracing::warn!(%error, pod = containers::describe(&mirror), "failed to remove a mirror pod");
+                let has_finalizer = mirror.metadata.finalizers.as_ref().is_some_and(|names| !names.is_empty());
+                loop {
+                    let delay = match mirror::remove(&api, &mirror).await {
+                        Ok(()) if has_finalizer => return,
+                        Ok(()) => CONFIRMATION_TIMEOUT,
+                        Err(error) => {
+                            tracing::warn!(%error, pod = containers::describe(&mirror), "failed to remove a mirror pod");
+                            retry.delay()
+                        }
+                    };
                     tokio::select! {
-                        () = tokio::time::sleep(retry.delay()) => {}
-                        () = shutdown.cancelled() => return,
+                        () = tokio::time::sleep(delay) => {}
+                        () = end.cancelled() => return,
                     }
                 }
             }));

@@ -1,4 +1,4 @@
-//! A restore brings back a pod that its worker is still ending.
+//! A restore brings back a pod that the node is still ending.
 
 use std::time::Duration;
 
@@ -41,4 +41,15 @@ async fn after_only_a_write_of_its_status_has_shown_its_deletion() {
         node.runtime.exit("quick", 1);
     })
     .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_orphaned_mirror_is_removed_although_a_restore_undoes_its_first_deletion() {
+    let node = TestNode::new();
+    node.api.undo_next_deletion();
+    let annotations = json!({"kubernetes.io/config.mirror": "gone"});
+    let metadata = json!({"name": "m", "namespace": "default", "uid": "m", "annotations": annotations});
+    node.api.put("/api/v1/namespaces/default/pods/m", json!({"metadata": metadata, "spec": {"containers": []}}));
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    assert!(node.api.pod("m").is_none());
 }

@@ -12,7 +12,7 @@ use crate::status::report;
 /// How long a status waits that says nothing but that a later generation was seen.
 const GENERATION_DELAY: Duration = Duration::from_millis(500);
 /// How long a write is trusted before the watch delivers it. If a restore undoes it first, no event ever says so.
-pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The status of one pod in the API. One write at a time.
 pub struct ApiStatus {
