@@ -269,4 +269,58 @@ mod tests {
             ["maximum storage usage per PersistentVolumeClaim is 1Gi, but request is 2Gi"]
         );
     }
+
+    #[test]
+    fn each_bound_applies_to_requests_and_limits_and_admits_its_own_value() {
+        let ratio = "maxLimitRequestRatio";
+        for (bound, request, limit, ending) in [
+            ("min", Some("2"), Some("2"), None),
+            ("min", Some("3"), Some("4"), None),
+            ("min", Some("2"), None, None),
+            ("min", None, Some("2"), Some(".  No request is specified")),
+            ("min", Some("1999m"), Some("2"), Some(", but request is 1999m")),
+            // The sums of a pod can be in this order, because not every container needs a limit.
+            ("min", Some("2"), Some("1999m"), Some(", but limit is 1999m")),
+            ("max", Some("2"), Some("2"), None),
+            ("max", Some("500m"), Some("1"), None),
+            ("max", None, Some("2"), None),
+            ("max", Some("2"), None, Some(".  No limit is specified")),
+            ("max", Some("2"), Some("2001m"), Some(", but limit is 2001m")),
+            ("max", Some("2001m"), Some("2"), Some(", but request is 2001m")),
+            (ratio, Some("2"), Some("4"), None),
+            (ratio, Some("2"), Some("3"), None),
+            (ratio, Some("1"), Some("2001m"), Some(", but provided ratio is 2.001000")),
+            // Only the limit is too large to be counted in thousandths.
+            (ratio, Some("5P"), Some("20P"), Some(", but provided ratio is 4.000000")),
+            (ratio, None, Some("1"), Some(", but no request is specified or request is 0")),
+            (ratio, Some("0"), Some("1"), Some(", but no request is specified or request is 0")),
+            (ratio, Some("1"), None, Some(", but no limit is specified or limit is 0")),
+            (ratio, Some("1"), Some("0"), Some(", but no limit is specified or limit is 0")),
+        ] {
+            let list = |amount: Option<&str>| from_json(amount.map(|amount| json!({ "cpu": amount })).as_ref());
+            let asked = Requirements { requests: list(request), limits: list(limit) };
+            let mut problems = Vec::new();
+            check(&json!({ "type": "Pod", bound: { "cpu": "2" } }), &asked, &mut problems);
+            let head = match bound {
+                "min" => "minimum cpu usage",
+                "max" => "maximum cpu usage",
+                _ => "cpu max limit to request ratio",
+            };
+            let expected = Vec::from_iter(ending.map(|ending: &str| format!("{head} per Pod is 2{ending}")));
+            assert_eq!(problems, expected, "{bound} {request:?} {limit:?}");
+        }
+    }
+
+    #[test]
+    fn a_claim_may_request_from_the_minimum_to_the_maximum() {
+        let range =
+            range(json!({ "type": "PersistentVolumeClaim", "min": { "storage": "2Gi" }, "max": { "storage": "4Gi" } }));
+        let problems =
+            |size: &str| claim_problems(&json!({ "resources": { "requests": { "storage": size } } }), &range);
+        assert_eq!(problems("1Gi"), ["minimum storage usage per PersistentVolumeClaim is 2Gi, but request is 1Gi"]);
+        assert_eq!(problems("5Gi"), ["maximum storage usage per PersistentVolumeClaim is 4Gi, but request is 5Gi"]);
+        for size in ["2Gi", "3Gi", "4Gi"] {
+            assert!(problems(size).is_empty(), "{size}");
+        }
+    }
 }

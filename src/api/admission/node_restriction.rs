@@ -502,4 +502,154 @@ mod tests {
             }
         }
     }
+
+    /// The nodes `own` and `other`, and in the namespace `a` a pod on each with its name. Each uid is the object's name.
+    async fn cluster() -> crate::Admission {
+        let backend = coracle_storage::backend::memory::backend();
+        let sources = json!([{ "serviceAccountToken": {} }, { "podCertificate": { "signerName": "example.com/s" } }]);
+        let pod = |node: &str| json!({ "nodeName": node, "serviceAccountName": "app", "volumes": [{ "projected": { "sources": sources } }] });
+        for (plural, namespace, name, spec) in [
+            ("nodes", "", "own", json!({})),
+            ("nodes", "", "other", json!({})),
+            ("pods", "a", "own", pod("own")),
+            ("pods", "a", "other", pod("other")),
+            ("serviceaccounts", "a", "app", json!({})),
+        ] {
+            let key = coracle_storage::objects::prefix("", plural, namespace) + name;
+            let object = json!({ "metadata": { "name": name, "uid": name }, "spec": spec });
+            let put = coracle_store::Op::Put { key: key.into(), value: object.to_string().into(), lease: 0 };
+            backend.txn(coracle_store::Txn { then: vec![put], ..Default::default() }).await.unwrap();
+        }
+        let authorizer = coracle_auth::Authorizer::new(backend.store().clone());
+        crate::Admission::new(backend, authorizer, coracle_common::dns::resolve::Resolver::new("/dev/null".into()))
+    }
+
+    /// Checks a write by the node `own` to a resource like `pods/status` or `leases.coordination.k8s.io`. `object` is both the
+    /// new and the stored one, as far as the operation has them. `refusal` is a part of the expected message.
+    #[track_caller]
+    fn assert_verdict(world: &World, operation: Operation, target: &str, object: &Value, refusal: Option<&str>) {
+        let (resource, subresource) = target.split_once('/').unwrap_or((target, ""));
+        let (resource, group) = resource.split_once('.').unwrap_or((resource, ""));
+        let mut new = if operation == Operation::Delete { Value::Null } else { object.clone() };
+        let request = Request {
+            identity: &coracle_auth::Identity::node("own"),
+            operation,
+            group,
+            version: "v1",
+            resource,
+            subresource,
+            kind: "",
+            namespace: object["metadata"]["namespace"].as_str().unwrap_or("a"),
+            name: text(&object["metadata"], "name"),
+            object: &mut new,
+            old: (operation != Operation::Create).then_some(object),
+            dry_run: false,
+            options: None,
+            interfaces: &crate::interfaces::testing::ConfigMapsOnly,
+        };
+        match (check(world, &request), refusal) {
+            (Ok(()), None) => {}
+            (Err(status), Some(part)) if status.message().contains(part) => {}
+            (found, _) => panic!("{operation:?} {target} {object}: expected {refusal:?}, found {found:?}"),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_node_writes_only_what_belongs_to_it() {
+        use Operation::{Create, Delete, Update};
+        let admission = cluster().await;
+        let of = |node: &str| {
+            let owner = json!({ "apiVersion": "v1", "kind": "Node", "name": node, "uid": node, "controller": true });
+            json!({
+                "metadata": { "name": node, "namespace": "a", "annotations": { MIRROR: "x" }, "ownerReferences": [owner] },
+                "spec": {
+                    "nodeName": node,
+                    "boundObjectRef": { "apiVersion": "v1", "kind": "Pod", "name": node, "uid": node },
+                },
+            })
+        };
+        for (operations, target, refusal) in [
+            (&[Create][..], "pods", "can only create pods with spec.nodeName set to itself"),
+            (&[Delete], "pods", "can only delete pods with spec.nodeName set to itself"),
+            (&[Update], "pods/status", "can only update pod status for pods with spec.nodeName set to itself"),
+            (&[Create], "pods/eviction", "can only evict pods with spec.nodeName set to itself"),
+            (&[Create, Update, Delete], "nodes", "is not allowed to modify node \"other\""),
+            (&[Update], "nodes/status", "is not allowed to modify node \"other\""),
+            (&[Create], "serviceaccounts/token", "bound to a pod scheduled on a different node"),
+            (&[Create, Update, Delete], "resourceslices.resource.k8s.io", "with the same NodeName"),
+        ] {
+            for &operation in operations {
+                assert_verdict(&admission.world, operation, target, &of("own"), None);
+                assert_verdict(&admission.world, operation, target, &of("other"), Some(refusal));
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_node_is_limited_to_the_operations_of_a_kubelet() {
+        use Operation::{Create, Update};
+        let admission = cluster().await;
+        let object = json!({ "metadata": { "name": "own" },
+            "spec": { "nodeName": "own", "signerName": "kubernetes.io/kubelet-serving" } });
+        let csrs = "certificatesigningrequests.certificates.k8s.io";
+        for (operation, target, refusal) in [
+            (Create, "pods", Some("can only create mirror pods")),
+            (Update, "pods", Some("can only create and delete mirror pods")),
+            (Create, "pods/status", Some("unexpected operation \"CREATE\"")),
+            (Update, "pods/eviction", Some("unexpected operation \"UPDATE\"")),
+            (Update, "pods/resize", Some("unexpected pod subresource \"resize\"")),
+            (Update, "persistentvolumeclaims/status", None),
+            (Create, "persistentvolumeclaims/status", Some("unexpected operation \"CREATE\"")),
+            (Update, "persistentvolumeclaims", Some("may only update PVC status")),
+            (Create, "serviceaccounts/token", Some("token not bound to a pod")),
+            (Create, csrs, Some("unable to parse csr")),
+            (Update, "podcertificaterequests.certificates.k8s.io", Some("unexpected operation UPDATE")),
+            // These are left to authorization.
+            (Update, "serviceaccounts/token", None),
+            (Update, csrs, None),
+            (Create, "events", None),
+        ] {
+            assert_verdict(&admission.world, operation, target, &object, refusal);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_node_writes_only_its_own_lease() {
+        let admission = cluster().await;
+        for operation in [Operation::Create, Operation::Update, Operation::Delete] {
+            for (namespace, name, refusal) in [
+                ("kube-node-lease", "own", None),
+                ("kube-node-lease", "other", Some("with the same name as the requesting node")),
+                ("kube-system", "own", Some("can only access leases in the \"kube-node-lease\" system namespace")),
+            ] {
+                let lease = json!({ "metadata": { "namespace": namespace, "name": name } });
+                assert_verdict(&admission.world, operation, "leases.coordination.k8s.io", &lease, refusal);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_node_requests_only_the_certificates_that_its_own_pods_mount() {
+        let admission = cluster().await;
+        let target = "podcertificaterequests.certificates.k8s.io";
+        let valid = json!({ "metadata": { "name": "r" }, "spec": {
+            "nodeName": "own", "nodeUID": "own", "podName": "own", "podUID": "own",
+            "serviceAccountName": "app", "serviceAccountUID": "app", "signerName": "example.com/s" } });
+        assert_verdict(&admission.world, Operation::Create, target, &valid, None);
+        for (fields, refusal) in [
+            (&["nodeName", "nodeUID"][..], "which is not the requesting node"),
+            (&["nodeUID"], "inconsistent with the running node"),
+            (&["podUID"], "contains pod UID"),
+            (&["podName", "podUID"], "is not running on node \"own\""),
+            (&["serviceAccountName"], "contains serviceAccountName"),
+            (&["serviceAccountUID"], "names service account UID"),
+            (&["signerName"], "does not mount a podCertificate projected volume"),
+        ] {
+            let mut object = valid.clone();
+            for &field in fields {
+                object["spec"][field] = json!("other");
+            }
+            assert_verdict(&admission.world, Operation::Create, target, &object, Some(refusal));
+        }
+    }
 }

@@ -335,4 +335,42 @@ mod tests {
             assert_eq!(devices::Lookup::is_credited(&stored, "p", "u"), is_credited, "{groups:?}");
         }
     }
+
+    #[test]
+    fn an_update_is_credited_only_with_what_the_same_quota_counted_before() {
+        let pod = |cpu: &str, deadline: Option<u32>| {
+            json!({ "spec": { "activeDeadlineSeconds": deadline,
+                "containers": [{ "name": "c", "resources": { "requests": { "cpu": cpu } } }] } })
+        };
+        let quota = json!({ "metadata": { "name": "q" }, "spec": { "scopes": ["Terminating"] },
+            "status": { "hard": { "pods": "9", "cpu": "9" }, "used": { "pods": "1", "cpu": "2" } } });
+        let evaluator = Evaluator::new("", "pods");
+        for (case, old, mut new, expected) in [
+            ("enters the scope", pod("2", None), pod("2", Some(60)), Some(json!({ "pods": "2", "cpu": "4" }))),
+            ("grows", pod("2", Some(60)), pod("3", Some(60)), Some(json!({ "pods": "1", "cpu": "3" }))),
+            ("stays the same", pod("2", Some(60)), pod("2", Some(60)), None),
+            ("shrinks", pod("2", Some(60)), pod("1", Some(60)), None),
+            ("grows outside the scope", pod("2", None), pod("3", None), None),
+        ] {
+            let asked = evaluator.usage(&new);
+            let request = Request {
+                identity: &Identity::in_process("x", &[]),
+                operation: Operation::Update,
+                group: "",
+                version: "v1",
+                resource: "pods",
+                subresource: "",
+                kind: "Pod",
+                namespace: "a",
+                name: "p",
+                object: &mut new,
+                old: Some(&old),
+                dry_run: false,
+                options: None,
+                interfaces: &ConfigMapsOnly,
+            };
+            let after = charged(&evaluator, &request, &asked, quota.clone()).unwrap();
+            assert_eq!(after.map(|quota| quota["status"]["used"].clone()), expected, "{case}");
+        }
+    }
 }

@@ -1,6 +1,7 @@
-use coracle_apimachinery::client::Resource;
 use coracle_apimachinery::client::object::parse;
 use coracle_apimachinery::client::resource::{DEPLOYMENTS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, REPLICA_SETS};
+use coracle_apimachinery::client::{Informers, Resource, testing};
+use coracle_interruptions::{Store, watch_client};
 use serde_json::{Value, json};
 
 use super::outage::{Delays, Forecast, Outage};
@@ -251,5 +252,47 @@ async fn silence_since_the_start_of_a_round_does_not_count() {
         };
         tokio::time::advance(Duration::from_secs(5)).await;
         assert_eq!(failover.is_dead(&mut round, "n0").await, expected, "{seconds} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_is_examined_once_a_second_while_its_lease_is_overdue() {
+    let store = Arc::new(Mutex::new(Store::default()));
+    for name in ["n0", "n1", "n2"] {
+        store.lock().merge(
+            "nodes",
+            "",
+            name,
+            &json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}),
+        );
+    }
+    let renew = |time: &str| store.lock().merge("leases", LEASE_NAMESPACE, "n0", &json!({"spec": {"renewTime": time}}));
+    renew("2026-01-01T00:00:00.000000Z");
+    let watched = store.clone();
+    let watches = watch_client(move |uri| watched.lock().list_or_watch(uri));
+    let informers = Informers::new(watches, Default::default(), Default::default());
+    let sighting = serde_json::to_string(&Sighting::Responds).unwrap();
+    let (reader, events, requests) = crate::testing::scripted(vec![(200, sighting); 100]);
+    let failover = Failover {
+        informers: vec![informers.of(&NODES), informers.of(&LEASES)],
+        api: Api::new(testing::scripted(Vec::new()).0, informers),
+        reader,
+        writer: PodWriter::default(),
+        events,
+        setting: Some(15),
+        monitor: NodeMonitor::default(),
+        server: None,
+        vantage: Vantage::default(),
+    };
+    tokio::spawn(Arc::new(failover).run());
+    // Each examination consults both other nodes. They are due 12, 13, 14 and 15 s after the renewal.
+    for (milliseconds, expected) in [(11_600, 0), (1_000, 2), (3_000, 8)] {
+        tokio::time::sleep(Duration::from_millis(milliseconds)).await;
+        assert_eq!(requests.lock().len(), expected);
+    }
+    renew("2026-01-01T00:00:15.600000Z");
+    for (milliseconds, expected) in [(11_600, 8), (1_000, 10)] {
+        tokio::time::sleep(Duration::from_millis(milliseconds)).await;
+        assert_eq!(requests.lock().len(), expected);
     }
 }

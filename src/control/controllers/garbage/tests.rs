@@ -209,3 +209,23 @@ async fn a_dependent_is_not_judged_by_its_successor_of_the_same_name() {
         assert_eq!(garbage.reconcile_dependent("a").await.is_err(), is_judged, "{uid}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_what_can_be_listed_watched_and_deleted_is_followed_except_events() {
+    let resources = [
+        ("pods", ["list", "watch", "delete"]),
+        ("events", ["list", "watch", "delete"]),
+        ("unlistables", ["get", "watch", "delete"]),
+        ("unwatchables", ["list", "get", "delete"]),
+        ("undeletables", ["list", "watch", "get"]),
+    ]
+    .map(|(name, verbs)| json!({"name": name, "singularName": "", "kind": name, "namespaced": true, "verbs": verbs}));
+    let answers = [json!({"groupVersion": "v1", "resources": resources}), json!({"groups": []})];
+    let (api, ..) = crate::testing::scripted(answers.iter().map(|answer| (200, answer.to_string())).collect());
+    let watched: Arc<Mutex<HashMap<Resource, Subscription>>> = Arc::default();
+    let (informers, discovery) = (api.informers().clone(), Discovery::new(api.clone()));
+    tokio::spawn(follow(informers, discovery, Arc::default(), Arc::default(), watched.clone()));
+    tokio::time::sleep(RESYNC_INTERVAL / 4).await;
+    let plurals: Vec<String> = watched.lock().keys().map(|resource| resource.plural.to_string()).collect();
+    assert_eq!(plurals, ["pods"]);
+}
