@@ -28,6 +28,8 @@ use crate::trace::{self, Target, Trace, TraceError};
 /// The namespace and name of the ConfigMap in which Coracle's leader lists the findings about its routes.
 pub const ROUTE_FINDINGS: (&str, &str) = ("kube-system", "coracle-ingress-problems");
 const LOGS_MAX: usize = 16;
+/// The machines without evidence that get a line of their own in a report.
+const MISSING_NAMED_MAX: usize = 20;
 /// Events that are kept of one object: the latest.
 const EVENTS_MAX: usize = 8;
 /// Bytes that are kept of each text of an event, so that no event is too large.
@@ -220,10 +222,17 @@ impl Snapshot {
 
     /// Adds what nodes and servers have observed. It may change the result of [`Snapshot::probes`] and [`Snapshot::logs`].
     pub fn add_evidence(&mut self, evidence: Evidence) {
-        self.missing_evidence.extend(evidence.missing.iter().map(|Missing { machine, cause }| Unchecked {
+        let (named, further) = evidence.missing.split_at(evidence.missing.len().min(MISSING_NAMED_MAX));
+        self.missing_evidence.extend(named.iter().map(|Missing { machine, cause }| Unchecked {
             objects: vec![Reference::node(machine)],
             ..Unchecked::new(format!("the evidence of {machine}"), cause)
         }));
+        if !further.is_empty() {
+            self.missing_evidence.push(Unchecked {
+                objects: further.iter().map(|missing| Reference::node(&missing.machine)).collect(),
+                ..Unchecked::new("the evidence of further machines", "it could not be collected")
+            });
+        }
         self.evidence.get_or_insert_default().add(evidence);
     }
 

@@ -37,6 +37,11 @@ fn a_node_whose_evidence_is_missing_is_not_called_ok() {
     };
     let unseen = ["web-0 ok: Running", "n1 unchecked: Ready, but its evidence was not seen"];
     assert_eq!(last_links(&without_evidence_of("n1")), unseen);
+    let machines = (2..30).chain([1]).map(|n| json!({"machine": format!("n{n}"), "cause": "no response"}));
+    let mut many = World::shop().snapshot(None);
+    many.add_evidence(serde_json::from_value(json!({"missing": Vec::from_iter(machines)})).unwrap());
+    assert_eq!(last_links(&many), unseen);
+    assert_eq!(many.missing_evidence.len(), 21);
     let mut snapshot = without_evidence_of("n2");
     assert_eq!(last_links(&snapshot), ["web-0 ok: Running", "n1 ok: Ready"]);
     snapshot.mark_evidence_unreadable("no response within 10 s");

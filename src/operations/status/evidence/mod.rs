@@ -23,8 +23,6 @@ use responses::{Machine, Request, Response};
 use crate::Server;
 use crate::network::Probes;
 
-/// The machines that are named as missing.
-const MISSING_MAX: usize = 20;
 /// The real cause may contain addresses, and the text of a machine.
 const TENANT_CAUSE: &str = "it is unavailable, and an administrator's `coracle status` shows why";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -79,7 +77,6 @@ pub fn current(server: &Server, namespace: Option<&str>) -> Evidence {
     if let Some(namespace) = namespace.filter(|_| !missing.is_empty()) {
         missing = for_tenant(&server.objects(), namespace, missing);
     }
-    missing.truncate(MISSING_MAX);
     Evidence { missing, ..collected.into_evidence() }
 }
 
