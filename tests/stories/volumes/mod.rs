@@ -289,6 +289,11 @@ fn audit(folder: &Path) -> Result<u64, String> {
 fn furnish(folder: &Path) {
     std::fs::create_dir(folder.join("inner")).unwrap();
     std::fs::write(folder.join("inner/file"), "text").unwrap();
+    // Names that a pattern might take for Coracle's own, for rubbish, or for a pattern.
+    for name in [".env", ".copy-1", ".replaced-1", "inner/.git", "old.tmp", "-a [b]*", "größe"] {
+        std::fs::write(folder.join(name), name).unwrap();
+    }
+    std::fs::write(folder.join("inner/CACHEDIR.TAG"), "Signature: 8a477f597d28d172789f06886806bc55").unwrap();
     std::fs::hard_link(folder.join("inner/file"), folder.join("same")).unwrap();
     symlink("/credentials/password", folder.join("link")).unwrap();
     std::fs::File::create(folder.join("sparse")).unwrap().write_all_at(b"end", 64 << 20).unwrap();
