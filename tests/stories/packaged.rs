@@ -344,3 +344,21 @@ fn uninstall_finds_a_binary_and_its_service_in_other_directories() {
     let output = with_package(&Machine::new(), &format!("{WITHOUT_PACKAGE}\n{script}"));
     assert_eq!(output.matches("removed the instance in /var/lib/custom").count(), 2, "{output}");
 }
+
+#[test]
+fn uninstall_leaves_the_services_of_other_packagers_and_those_that_shadow_its_own() {
+    let script = r#"rm /usr/local/bin/coracle
+        mkdir -p /run/systemd/system /usr/local/lib/systemd/system /opt/own
+        cp "$0" /usr/bin/coracle
+        /usr/bin/coracle uninstall --yes
+        ls /usr/bin/coracle /usr/lib/systemd/system/coracle.service
+
+        cp "$0" /opt/own/coracle
+        echo 'ExecStart=/opt/own/coracle server' >/usr/local/lib/systemd/system/coracle.service
+        echo 'ExecStart=/opt/other/coracle server' >/etc/systemd/system/coracle.service
+        /opt/own/coracle uninstall --yes
+        touch /run/calls
+        cat /run/calls"#;
+    let output = with_package(&Machine::new(), &format!("{WITHOUT_PACKAGE}\n{script}"));
+    assert!(!output.contains("disable"), "{output}");
+}

@@ -75,13 +75,16 @@ fn layout() -> Layout<'static> {
     }
     // The installer may have put the units or this binary elsewhere. A service that runs the binary proves that.
     for binary in [usual.binary, OWN_BINARY.as_path()] {
-        // A package has services too, whose files are not ours to remove.
-        if binary == Path::new(PACKAGED_BINARY) && Path::new(PACKAGE_MARKER).exists() {
-            continue;
-        }
-        for units in UNIT_DIRECTORIES {
+        for (rank, units) in UNIT_DIRECTORIES.into_iter().enumerate() {
+            // A package has services too, whose files are not ours to remove. Those of other packagers have no marker.
+            let is_packaged = binary == Path::new(PACKAGED_BINARY)
+                && (Path::new(PACKAGE_MARKER).exists() || PACKAGED_UNITS.ends_with(units));
+            // systemd would stop the service that an earlier directory defines under the same name.
+            let is_shadowed =
+                |unit: &String| UNIT_DIRECTORIES[..rank].iter().any(|earlier| Path::new(earlier).join(unit).exists());
             let other = Layout { units: Path::new(units), binary, package: None, ..usual };
-            if !other.units().is_empty() {
+            let found = other.units();
+            if !is_packaged && !found.is_empty() && !found.iter().any(is_shadowed) {
                 return other;
             }
         }
