@@ -307,7 +307,7 @@ fn the_next_run_restarts_the_service_of_an_installer_that_was_killed() {
         ln -s systemctl /run/bin/rc-service
         interrupt() { # fatal call, restart, new argument
             echo "$1" >/run/fatal
-            if coracle install "$3"; then exit 1; fi
+            coracle install "$3" && exit 1 || test $? = 137
             : >/run/fatal
             : >/run/calls
             coracle install "$3"
@@ -321,7 +321,7 @@ fn the_next_run_restarts_the_service_of_an_installer_that_was_killed() {
         mkdir -p /run/systemd/system
         coracle install --disable-agent --data-dir "$data"
         interrupt daemon-reload daemon-reload --tls-san=b
-        interrupt 'reset-failed coracle' 'restart coracle' --alert-url=https://127.0.0.1:9/topic"#;
+        interrupt 'reset-failed coracle' 'restart coracle' --alert-url=https://127.0.0.1:9/api/v2/alerts"#;
     let output = with_package(&Machine::new(), &format!("{WITHOUT_PACKAGE}\n{script}"));
     assert_eq!(output.matches("is already running; nothing has changed").count(), 3, "{output}");
 }
