@@ -261,39 +261,133 @@ const WITHOUT_PACKAGE: &str = r#"rm -rf /usr/lib/coracle /usr/bin/coracle /etc/i
     PATH=/usr/local/bin:$PATH
     export INSTALL_CORACLE_SKIP_DOWNLOAD=true"#;
 
-#[test]
-fn uninstall_refuses_to_guess_the_data_directory_and_its_commands_work() {
-    let script = r#"custom="/var/lib/it's mine"
-        paste() { sh -c "$(grep -e "$1" /run/refusal) --yes"; }
+/// Runs a script without a package or a service manager, beside somebody's data in the default directory, which must survive.
+/// `refused` expects a refusal of `coracle uninstall`, and `paste` runs the command that it has printed.
+fn beside_other_data(script: &str) -> String {
+    let prepare = r#"custom="/var/lib/it's mine"
         refused() { if coracle uninstall --yes "$@" 2>/run/refusal; then exit 1; fi; cat /run/refusal; }
+        paste() { sh -c "$(grep '^ .* uninstall' /run/refusal) --yes"; }
+        no_trace() { test -z "$(ls -A "$1" | grep coracle)"; }
         trap '"$0" uninstall --yes --data-dir "$custom" || true' EXIT
         mkdir -p /var/lib/coracle/server
-        coracle install --disable-agent --data-dir "$custom"
+        touch /var/lib/coracle/server/precious"#;
+    let check = r#"test "$(find /var/lib/coracle -type f)" = /var/lib/coracle/server/precious"#;
+    with_package(&Machine::new(), &format!("{WITHOUT_PACKAGE}\n{prepare}\n{script}\n{check}"))
+}
+
+#[test]
+fn uninstall_refuses_to_guess_the_data_directory_and_its_command_works() {
+    let output = beside_other_data(
+        r#"coracle install --disable-agent --data-dir "$custom"
         refused
-        refused --keep-data
+        CORACLE_DATA_DIR=/var/lib/coracle coracle uninstall --keep-data
         coracle ready --data-dir "$custom"
-        paste 'uninstall --keep-data --data-dir'
+        refused --keep-data
+        paste
+        test ! -e /usr/local/bin/coracle
         test -s "$custom/server/start"
 
+        ln -s "$0" /usr/local/bin/coracle
         mv "$custom" /var/lib/unmounted
         refused
         grep 'That instance is missing' /run/refusal
         mv /var/lib/unmounted "$custom"
 
         refused
-        test -d /var/lib/coracle/server
-        paste CORACLE_DATA_DIR
-        test ! -e /var/lib/coracle
-        test -s "$custom/server/start"
-
-        ln -s "$0" /usr/local/bin/coracle
-        refused
-        paste 'uninstall --data-dir'
+        paste
         test ! -e "$custom"
-        coracle uninstall --yes
-        test -z "$(ls -A /usr/local/bin | grep coracle)""#;
+        test ! -e /etc/coracle
+        no_trace /usr/local/bin"#,
+    );
+    for part in [
+        r"need CORACLE_DATA_DIR='/var/lib/it'\''s mine'",
+        r"directory '/var/lib/it'\''s mine', not /var/lib/coracle; nothing was",
+        "no instance has run in /var/lib/coracle",
+    ] {
+        assert!(output.contains(part), "{part} is missing in: {output}");
+    }
+    assert!(!output.contains("on this machine (/var/lib/coracle)"), "{output}");
+}
+
+#[test]
+fn the_default_directory_stays_guarded_after_the_installed_instance_is_removed() {
+    beside_other_data(
+        r#"INSTALL_CORACLE_SKIP_START=true coracle install --disable-agent --data-dir "$custom"
+        refused
+        coracle uninstall --yes --data-dir "$custom"
+        refused
+        paste
+        test ! -e /usr/local/bin/coracle"#,
+    );
+}
+
+#[test]
+fn settings_are_kept_without_a_start_and_a_running_instance_keeps_its_record() {
+    let output = beside_other_data(
+        r#"prepare() { INSTALL_CORACLE_SKIP_START=true coracle install "$@"; }
+        arguments() { tr '\0' ' ' </proc/$(cat "$custom/server/coracle.pid")/cmdline; }
+        prepare --disable-agent --data-dir "$custom" --token first-secret --agent-token second-secret --max-pods=50
+        coracle install
+        grep -q first-secret "$custom/server/token"
+        grep -q second-secret "$custom/server/agent-token"
+        prepare --max-pods=60
+        arguments | grep -e --max-pods=50
+
+        if coracle install --disable-agent --data-dir /var/lib/second; then exit 1; fi
+        test ! -e /var/lib/second
+        coracle install
+        arguments | grep -e --max-pods=60
+        coracle uninstall --keep-data --data-dir "$custom"
+        custom=/var/lib/second
+        coracle install --disable-agent --data-dir $custom"#,
+    );
+    assert!(output.contains(r"still runs in '/var/lib/it'\''s mine'"), "{output}");
+}
+
+#[test]
+fn a_machine_that_was_prepared_as_a_server_stays_an_agent() {
+    beside_other_data(
+        r#"export INSTALL_CORACLE_SKIP_START=true
+        coracle install --data-dir "$custom"
+        coracle install agent --data-dir "$custom" --server https://127.0.0.1:9 --token secret
+        coracle install --max-pods=60
+        grep -e --max-pods=60 "$custom/agent/start""#,
+    );
+}
+
+#[test]
+fn uninstall_removes_a_binary_in_another_directory_or_names_it() {
+    let script = r#"mkdir /opt/own
+        cp "$0" /opt/own/coracle
+        export INSTALL_CORACLE_BIN_DIR=/opt/own INSTALL_CORACLE_SKIP_START=true
+        /opt/own/coracle install --disable-agent
+        /opt/own/coracle uninstall --yes
+        test -z "$(ls -A /opt/own)"
+        test -L /usr/local/bin/coracle
+
+        cp "$0" /opt/own/coracle
+        mkdir /etc/coracle
+        /opt/own/coracle install --disable-agent --data-dir /var/lib/custom
+        CORACLE_DATA_DIR=/var/lib/custom /opt/own/coracle uninstall --yes
+        test -z "$(ls -A /opt/own)"
+        test -d /etc/coracle
+
+        cp "$0" /opt/own/coracle
+        /opt/own/coracle uninstall --yes"#;
     let output = with_package(&Machine::new(), &format!("{WITHOUT_PACKAGE}\n{script}"));
-    assert!(output.contains(r"directory '/var/lib/it'\''s mine', not /var/lib/coracle; nothing was"), "{output}");
+    assert_eq!(output.matches("no installation records it: /opt/own/coracle\n").count(), 1, "{output}");
+}
+
+#[test]
+fn uninstall_reads_the_variables_beside_a_linked_unit() {
+    beside_other_data(
+        r#"mkdir -p /run/systemd/system /opt/units
+        export INSTALL_CORACLE_SYSTEMD_DIR=/opt/units INSTALL_CORACLE_SKIP_START=true
+        CORACLE_DATA_DIR=$custom coracle install --disable-agent
+        ln -s /opt/units/coracle.service /etc/systemd/system
+        coracle uninstall --yes
+        no_trace /opt/units"#,
+    );
 }
 
 #[test]
@@ -329,9 +423,9 @@ fn the_next_run_restarts_the_service_of_an_installer_that_was_killed() {
 #[test]
 fn uninstall_finds_a_binary_and_its_service_in_other_directories() {
     let script = r#"rm /usr/local/bin/coracle
-        mkdir -p /run/systemd/system /opt/own /var/lib/coracle/server
+        mkdir -p /run/systemd/system /opt/own /opt/units /var/lib/coracle/server
         export INSTALL_CORACLE_BIN_DIR=/opt/own INSTALL_CORACLE_SKIP_START=true
-        for units in /etc/systemd/system /usr/local/lib/systemd/system; do
+        for units in /etc/systemd/system /usr/local/lib/systemd/system /opt/units; do
             mkdir -p /var/lib/custom/server
             cp "$0" /opt/own/coracle
             INSTALL_CORACLE_SYSTEMD_DIR=$units /opt/own/coracle install --disable-agent --data-dir /var/lib/custom
@@ -339,10 +433,11 @@ fn uninstall_finds_a_binary_and_its_service_in_other_directories() {
             /opt/own/coracle uninstall --yes
             test -d /var/lib/coracle/server
             test ! -e $units/coracle.service
-            test ! -e /opt/own/coracle
+            test -z "$(ls -A /opt/own)"
+            test ! -e /run/coracle.needs-restart
         done"#;
     let output = with_package(&Machine::new(), &format!("{WITHOUT_PACKAGE}\n{script}"));
-    assert_eq!(output.matches("removed the instance in /var/lib/custom").count(), 2, "{output}");
+    assert_eq!(output.matches("removed the instance in /var/lib/custom").count(), 3, "{output}");
 }
 
 #[test]

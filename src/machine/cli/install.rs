@@ -49,6 +49,7 @@ use self::error::InstallError;
 #[cfg(test)]
 pub(crate) use self::options::OWN_FLAGS;
 use self::options::Options;
+pub(super) use self::restart::marker_of as restart_marker;
 pub(super) use self::service::start_file;
 use self::service::{Init, Service};
 use self::settings::{Schema, Settings};
@@ -106,6 +107,14 @@ pub fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     }
     plan.save_tokens()?;
     service::write(&plan)?;
+    let data_dir = &plan.effective.data_dir;
+    if plan.service.init == Init::None && !super::uninstall::installed_data_dir(None).is_ok_and(|dir| dir == *data_dir)
+    {
+        print_line(format_args!(
+            "commands such as `coracle status` and `coracle uninstall` need CORACLE_DATA_DIR={} in their environment",
+            shell_word(&data_dir.to_string_lossy())
+        ));
+    }
     let mut started = start::run(&plan)?;
     if plan.options.is_quickstart {
         wait::until_ready(&plan, &mut started)?;
@@ -166,6 +175,9 @@ impl Plan {
         let is_first_node = effective.has_node && options.starts() && !options.is_k3s && !service.file().is_file();
         let is_beside_k3s = is_first_node && service.init == Init::Systemd && k3s::is_running(&service);
         let plan = Plan { options, binary, service, settings, effective, token, agent_token, is_beside_k3s };
+        if plan.service.init == Init::None {
+            checks::of_earlier_instance(&plan)?;
+        }
         if plan.effective.has_node && !plan.is_beside_k3s {
             checks::of_machine(&plan)?;
         }

@@ -1,8 +1,8 @@
 //! `coracle uninstall`: stops an instance and removes everything it made. Goes on after errors and reports them all.
 
 pub(super) mod data;
-mod detached;
 pub(super) mod mounts;
+pub(super) mod record;
 mod service;
 mod target;
 
@@ -31,6 +31,7 @@ use nix::unistd::Pid;
 
 use self::data::Data;
 use self::mounts::remove_unmounted;
+use self::record::Record;
 use self::target::{Layout, Package, Selection, Target};
 use super::args::UninstallArgs;
 use super::invocation::Invocation;
@@ -40,7 +41,7 @@ use crate::configuration::flags::standard_dirs;
 use crate::configuration::{CONFIG, KUBECONFIG};
 
 const UNITS: &str = "/etc/systemd/system";
-/// Where systemd looks for units, so `INSTALL_CORACLE_SYSTEMD_DIR` names one of these.
+/// Where systemd looks for units. Earlier installers left no link to the one that `INSTALL_CORACLE_SYSTEMD_DIR` named.
 const UNIT_DIRECTORIES: [&str; 5] =
     [UNITS, "/run/systemd/system", "/usr/local/lib/systemd/system", PACKAGED_UNITS, "/lib/systemd/system"];
 pub(super) const SCRIPTS: &str = "/etc/init.d";
@@ -70,24 +71,31 @@ fn layout() -> Layout<'static> {
         data_dir: DATA_DIR.as_ref(),
         syntax: Syntax::Strict,
     };
-    if !usual.units().is_empty() {
+    // `systemctl link` leaves the variables beside the unit itself.
+    if usual.units().iter().any(|unit| !usual.file_of(unit).is_symlink()) {
         return usual;
     }
+    let has_marker = |binary: &Path| binary == Path::new(PACKAGED_BINARY) && Path::new(PACKAGE_MARKER).exists();
     // The installer may have put the units or this binary elsewhere. A service that runs the binary proves that.
-    for binary in [usual.binary, OWN_BINARY.as_path()] {
-        for (rank, units) in UNIT_DIRECTORIES.into_iter().enumerate() {
-            // A package has services too, whose files are not ours to remove. Those of other packagers have no marker.
-            let is_packaged = binary == Path::new(PACKAGED_BINARY)
-                && (Path::new(PACKAGE_MARKER).exists() || PACKAGED_UNITS.ends_with(units));
+    for binary in [usual.binary, OWN_BINARY.as_path()].into_iter().filter(|binary| !has_marker(binary)) {
+        let recorded = record::directories(binary, "unit");
+        for units in recorded.iter().cloned().chain(UNIT_DIRECTORIES.map(PathBuf::from)) {
+            // Other packagers leave no marker, and the files of their services are not ours to remove either.
+            let is_packaged =
+                binary == Path::new(PACKAGED_BINARY) && PACKAGED_UNITS.ends_with(&*units.to_string_lossy());
             // systemd would stop the service that an earlier directory defines under the same name.
-            let is_shadowed =
-                |unit: &String| UNIT_DIRECTORIES[..rank].iter().any(|earlier| Path::new(earlier).join(unit).exists());
-            let other = Layout { units: Path::new(units), binary, package: None, ..usual };
-            let found = other.units();
-            if !is_packaged && !found.is_empty() && !found.iter().any(is_shadowed) {
-                return other;
+            let is_shadowed = |unit: &String| {
+                let first = UNIT_DIRECTORIES.iter().find_map(|dir| Path::new(dir).join(unit).canonicalize().ok());
+                first.is_some_and(|first| units.join(unit).canonicalize().is_ok_and(|own| own != first))
+            };
+            let found = Layout { units: &units, binary, package: None, ..usual }.units();
+            if !is_packaged && !found.is_empty() && (recorded.contains(&units) || !found.iter().any(is_shadowed)) {
+                return Layout { units: Box::leak(units.into_boxed_path()), binary, package: None, ..usual };
             }
         }
+    }
+    if !has_marker(&OWN_BINARY) && !record::directories(&OWN_BINARY, "start").is_empty() {
+        return Layout { binary: OWN_BINARY.as_path(), package: None, ..usual };
     }
     usual
 }
@@ -138,15 +146,27 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     }
     let layout = layout();
     let named = std::env::var_os("CORACLE_DATA_DIR").filter(|value| !value.is_empty()).map(PathBuf::from);
-    let Target { data_dir, installed: whole, others } = match args.data_dir {
+    let is_instance_only = args.data_dir.is_some();
+    let Target { data_dir, installed, others } = match args.data_dir {
         Some(data_dir) => Target { data_dir, installed: false, others: Vec::new() },
         None => layout.target(Selection { data_dir: named.clone(), config: args.config.clone() })?,
     };
-    let units = layout.units();
-    if whole && named.is_none() && units.is_empty() {
-        detached::refuse_other_directory(layout.binary, &data_dir, args.keep_data)?;
+    let (units, mut whole) = (layout.units(), installed);
+    if units.is_empty() && !is_instance_only {
+        let record = Record::read(layout.binary, args.keep_data);
+        if installed && named.is_none() {
+            record.refuse_guess(layout.binary, &data_dir)?;
+        }
+        whole = (installed || record.confirms(&data_dir)) && record.other_instance(&data_dir).is_none();
     }
-    if !whole && !data_dir.exists() {
+    // A record does not show who uses `/etc/coracle`: it may be an instance or a binary in the usual place.
+    let is_alone = || {
+        [BINARY, OTHER_BINARY].map(Path::new).contains(&layout.binary)
+            && layout.data_dir_with(None).is_ok_and(|dir| !record::is_active(&dir))
+    };
+    let owns_settings = whole && (installed || is_alone());
+    let (existed, has_run) = (data_dir.exists(), coracle_node::lock::pid_file(&data_dir).exists());
+    if !whole && !existed {
         bail!("--data-dir {:?}: no such directory", data_dir.display());
     }
     super::migrate::require_none(&data_dir)?;
@@ -161,7 +181,6 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     }
     // k3s's installer replaces this link.
     let owns_k3s_files = replaces_k3s && is_own_link(&layout.binary.with_file_name("k3s"));
-    let resolved = data_dir.canonicalize().unwrap_or_else(|_| data_dir.clone());
     if warn_of_lost_majority(&data_dir)? && args.keep_data {
         terminal::consent_if_attended(args.yes, "This server will stop, and keep its data.")?;
     }
@@ -179,7 +198,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         let Some(data) = data.as_ref().filter(|_| !args.yes) else { return anyhow::Ok(()) };
         loop {
             let volumes = data.volumes(trusts_records);
-            if !confirmed.prompt(&consequence(&data_dir, whole, !volumes.is_empty()), volumes)? {
+            if !confirmed.prompt(&consequence(&data_dir, owns_settings, !volumes.is_empty()), volumes)? {
                 return Ok(());
             }
         }
@@ -235,7 +254,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         mounts::unmount_drivers(&data_dir, &mut errors);
         errors.extend(DeletedVolumes::load(&agent_dir).uninstall().iter().map(ToString::to_string));
     }
-    standard_dirs::release(&data_dir, whole);
+    standard_dirs::release(&data_dir, owns_settings);
     // On NFS, an open file keeps its directory from being removed.
     drop(lock);
     if let Some(data) = data {
@@ -245,19 +264,23 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         let snapshots = Memo::read(&data_dir).snapshots.map(|settings| settings.dir);
         let left = data.remove(Vec::from_iter(snapshots), &mut errors);
         left.iter().chain(&others).for_each(|place| report_left(place));
-        if whole && owns_k3s_files {
+        if owns_settings && owns_k3s_files {
             remove_unmounted(Path::new("/etc/rancher/k3s"), &mut errors);
             for unit in units {
                 remove(&layout.environment_of(&unit.replacen("coracle", "k3s", 1)), &mut errors);
             }
         }
-        if whole {
-            remove_unmounted(Path::new(KUBECONFIG).parent().unwrap_or(Path::new("/etc/coracle")), &mut errors);
+        let settings = Path::new(KUBECONFIG).parent().unwrap_or(Path::new("/etc/coracle"));
+        if owns_settings {
+            remove_unmounted(settings, &mut errors);
             remove(coracle_migrate::switch::journal::DIRECTORY.as_ref(), &mut errors);
+        } else if whole && settings.exists() {
+            report_left(settings);
         }
     }
-    if !args.keep_data {
-        detached::remove_dangling(layout.binary, (!whole).then_some(resolved.as_path()), &mut errors);
+    // As long as the binary stays, so does its record, which keeps a later run from the default data directory.
+    if whole {
+        record::remove_dangling(layout.binary, args.keep_data, &mut errors);
     }
     match layout.package.as_ref().map(Package::remove_command) {
         Some(Some(command)) if whole => println!("the binary and the services belong to a package: run `{command}`"),
@@ -268,6 +291,9 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
                 }
             }
             remove(layout.binary, &mut errors);
+            if let Some(own) = std::env::current_exe().ok().filter(|own| own.exists()) {
+                println!("not removed, because no installation records it: {}", terminal::escape(own.display()));
+            }
         }
         _ => {}
     }
@@ -278,7 +304,11 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         errors.push(format!("unload the AppArmor profile: {error}"));
     }
     if errors.is_empty() {
-        let outcome = if args.keep_data { "stopped the instance and kept its data" } else { "removed the instance" };
+        let outcome = match args.keep_data {
+            true if has_run => "stopped the instance and kept its data",
+            false if existed => "removed the instance",
+            _ => "no instance has run",
+        };
         println!("{outcome} in {}", data_dir.display());
         return Ok(ExitCode::SUCCESS);
     }
@@ -336,8 +366,8 @@ pub(super) fn own_kubeconfig(data_dir: &Path) -> Option<PathBuf> {
 }
 
 /// Ends where the volumes are listed.
-fn consequence(data_dir: &Path, is_installed: bool, has_volumes: bool) -> String {
-    let settings = if is_installed { ", and /etc/coracle" } else { "" };
+fn consequence(data_dir: &Path, owns_settings: bool, has_volumes: bool) -> String {
+    let settings = if owns_settings { ", and /etc/coracle" } else { "" };
     let volumes = if has_volumes { " So will the data of these volumes:" } else { "" };
     let data_dir = terminal::escape(data_dir.display());
     format!(

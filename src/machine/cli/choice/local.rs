@@ -64,6 +64,10 @@ impl Local {
         matches!(self.presence, Presence::Server | Presence::Agent) && require_access(&self.data_dir).is_ok()
     }
 
+    pub fn has_run(&self) -> bool {
+        pid_file(&self.data_dir).exists()
+    }
+
     pub fn has_context(&self, name: &str) -> bool {
         self.kubeconfig.as_ref().is_ok_and(|path| Context::read(std::slice::from_ref(path), Some(name)).is_ok())
     }

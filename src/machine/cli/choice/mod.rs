@@ -108,8 +108,9 @@ impl Choice {
         let context = request.context.or(is_pinned.then_some(ADMIN.context));
         let mut choice = Choice::of_files(files, &Request { context, ..*request }, &local);
         if choice.is_local_cluster || !needs_kubeconfig {
-            choice.description =
-                matches!(local.presence, Presence::Server | Presence::Agent).then(|| local.to_string());
+            let is_present = matches!(local.presence, Presence::Server | Presence::Agent)
+                && (request.reach != Reach::Instance || local.has_run());
+            choice.description = is_present.then(|| local.to_string());
         }
         match local.kubeconfig {
             Err(error) if needs_kubeconfig => Err(error),

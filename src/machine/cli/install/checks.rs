@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use coracle_common::child;
+use coracle_common::instance::Instance;
 use coracle_migrate::switch::files::failed;
 use coracle_node::DATA_DIR;
 
@@ -12,10 +13,11 @@ use super::error::InstallError;
 use super::options::Options;
 use super::service::{Init, Service};
 use super::settings::Settings;
-use super::{Plan, TOKEN_FILE, has_content};
+use super::{Plan, TOKEN_FILE, has_content, start};
 use crate::cli::check_config::{self, Requirement};
 use crate::cli::client::print_line;
 use crate::cli::terminal;
+use crate::cli::uninstall::record::{is_active, is_installed};
 use crate::configuration::sources::MOVED_FLAGS;
 use crate::configuration::{KUBECONFIG, Role};
 
@@ -74,6 +76,20 @@ pub fn of_settings(
         refuse(options, InstallError::NoServer)?;
     }
     Ok(effective)
+}
+
+/// Without a service manager, nothing would stop the instance in the earlier data directory, and its record would be lost.
+pub fn of_earlier_instance(plan: &Plan) -> Result<(), InstallError> {
+    let is_named = plan.options.text("INSTALL_CORACLE_NAME").is_some();
+    // Earlier installers left no link to the default directory.
+    let is_default = !is_named && start::running_in(plan, DATA_DIR.as_ref()).is_some();
+    let earlier = plan.service.linked_data_dir().or_else(|| is_default.then(|| DATA_DIR.into()));
+    match earlier.filter(|dir| Instance::of(dir) != Instance::of(&plan.effective.data_dir)) {
+        Some(dir) if is_installed(&dir) && is_active(&dir) => {
+            Err(InstallError::OtherDataDir(terminal::shell_word(&dir.to_string_lossy())))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Tries what a node needs of the machine.

@@ -64,6 +64,11 @@ pub enum InstallError {
     )]
     OtherRole(&'static str),
     #[error(
+        "the installed instance still runs in {0}: to change the data directory, first stop it with `coracle uninstall \
+         --keep-data --data-dir {0}`"
+    )]
+    OtherDataDir(String),
+    #[error(
         "the service's command {problem}, so its settings cannot be kept: edit {}, or give 'server' or 'agent', \
          --reset-settings and all flags",
         file.display()

@@ -40,10 +40,15 @@ pub fn write_if_changed(plan: &Plan, path: &Path, content: &str, mode: u32) -> R
     std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).map_err(failed("set the mode of", path))
 }
 
+/// The marker of a service of systemd or OpenRC.
+pub fn marker_of(service: &str) -> PathBuf {
+    format!("/run/{service}.needs-restart").into()
+}
+
 /// A service manager knows the service by its name. Without one, only the data directory identifies it.
 fn marker(plan: &Plan) -> PathBuf {
     match plan.service.init {
-        Init::Systemd | Init::OpenRc => format!("/run/{}.needs-restart", plan.service.name).into(),
+        Init::Systemd | Init::OpenRc => marker_of(&plan.service.name),
         Init::None => Instance::of(&plan.effective.data_dir).run_dir().join("needs-restart"),
     }
 }

@@ -59,11 +59,14 @@ fn refuse(options: &Options, problem: &'static str, file: &Path) -> Result<(), I
 
 /// Without a service manager, the settings are in the data directory, which this run may not name.
 fn find_start_file(options: &Options, service: &Service) -> Option<(Role, PathBuf)> {
-    let linked = || Some(service.start_link.read_link().ok()?.parent()?.parent()?.to_owned());
     let data_dir = options.given.value(service.role, "data-dir").map(PathBuf::from);
-    let data_dir = data_dir.or_else(|| linked().filter(|path| path.exists())).unwrap_or_else(|| DATA_DIR.into());
+    let data_dir =
+        data_dir.or_else(|| service.linked_data_dir().filter(|path| path.exists())).unwrap_or_else(|| DATA_DIR.into());
     let roles = [service.role, options.role.unwrap_or(Role::Agent)];
-    roles.into_iter().map(|role| (role, service::start_file(&data_dir, role))).find(|(_, file)| file.is_file())
+    let files = roles.into_iter().map(|role| (role, service::start_file(&data_dir, role)));
+    // A machine that was prepared as a server and has joined as an agent has both files.
+    let linked = service.start_link.canonicalize().ok();
+    files.filter(|(_, file)| file.is_file()).min_by_key(|(_, file)| file.canonicalize().ok() != linked)
 }
 
 fn read_variables(text: &str) -> Result<Settings, InstallError> {

@@ -32,7 +32,7 @@ pub struct Service {
     pub role: Role,
     /// The directory of systemd's units.
     pub units: PathBuf,
-    /// Without a service manager, this link leads to the [`start_file`] of a custom data directory.
+    /// Without a service manager, this link beside the binary leads to the [`start_file`].
     pub start_link: PathBuf,
 }
 
@@ -85,6 +85,11 @@ impl Service {
         }
     }
 
+    /// The data directory of the last run without a service manager.
+    pub fn linked_data_dir(&self) -> Option<PathBuf> {
+        Some(self.start_link.read_link().ok()?.parent()?.parent()?.to_owned())
+    }
+
     pub fn environment_file(&self) -> PathBuf {
         match self.init {
             Init::OpenRc => Path::new("/etc/conf.d").join(&self.name),
@@ -121,6 +126,11 @@ pub fn write(plan: &Plan) -> Result<(), InstallError> {
     match service.init {
         Init::Systemd => {
             warn_about_exposed_token(&service.file());
+            if service.units != Path::new(UNITS) {
+                let unit = std::path::absolute(service.file()).map_err(failed("find", &service.units))?;
+                let remedy = "give 'coracle uninstall' the data directory, and remove the units yourself";
+                record(plan, &service.start_link.with_extension("unit"), &unit, remedy);
+            }
             let addition = if plan.options.is_k3s { k3s::unit_addition(service) } else { String::new() };
             contents.push((service.environment_file(), variables, 0o600));
             contents.push((service.file(), definition.unit(&service.units) + &addition, 0o644));
@@ -139,13 +149,13 @@ pub fn write(plan: &Plan) -> Result<(), InstallError> {
                 contents.push((rotations.join(&service.name), templates::logrotate(&plan.log()), 0o644));
             }
         }
-        Init::None if plan.options.starts() => {
+        Init::None => {
             prepare_log(plan)?;
-            link_start_file(plan);
+            let target = start_file(&data_dir.canonicalize().unwrap_or_else(|_| data_dir.clone()), service.role);
+            record(plan, &service.start_link, &target, "give the installer the data directory in every run");
             let start = format!("{}\n{variables}", quoting::quote(&arguments));
             contents.push((start_file(data_dir, service.role), start, 0o600));
         }
-        Init::None => {}
     }
     for (path, content, mode) in contents {
         restart::write_if_changed(plan, &path, &content, mode)?;
@@ -165,19 +175,11 @@ fn prepare_log(plan: &Plan) -> Result<(), FileError> {
     created.map_err(failed("create", data_dir))
 }
 
-fn link_start_file(plan: &Plan) {
-    let (link, data_dir) = (&plan.service.start_link, &plan.effective.data_dir);
-    if data_dir == Path::new(DATA_DIR) {
-        // The directory may be read-only.
-        let _ = std::fs::remove_file(link);
-        return;
-    }
-    let target = start_file(&data_dir.canonicalize().unwrap_or_else(|_| data_dir.clone()), plan.service.role);
-    if !plan.options.may_write_beside_binary() || files::link(link, &target).is_err() {
-        let directory = plan.binary.directory().display();
-        print_line(format_args!(
-            "warning: {directory} is read-only, so give the installer the data directory in every run"
-        ));
+/// Leaves a link beside the binary, by which later runs and `coracle uninstall` find the file that defines the service.
+fn record(plan: &Plan, link: &Path, target: &Path, remedy: &str) {
+    let is_written = plan.options.may_write_beside_binary() && files::link(link, target).is_ok();
+    if !is_written && plan.effective.data_dir != Path::new(DATA_DIR) {
+        print_line(format_args!("warning: {} is read-only, so {remedy}", plan.binary.directory().display()));
     }
 }
 

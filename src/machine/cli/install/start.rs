@@ -1,7 +1,7 @@
 //! Enables the service, and restarts it if anything has changed.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
@@ -140,7 +140,12 @@ fn in_background(plan: &Plan, has_changed: bool) -> Result<Started, InstallError
 
 /// The process of the data directory, if it runs the installed binary.
 pub fn running(plan: &Plan) -> Option<i32> {
-    let pid = DataDirLock::holder(&plan.effective.data_dir)?;
+    running_in(plan, &plan.effective.data_dir)
+}
+
+/// As [`running`], for any data directory.
+pub fn running_in(plan: &Plan, data_dir: &Path) -> Option<i32> {
+    let pid = DataDirLock::holder(data_dir)?;
     let program = PathBuf::from(program_of(pid)?.trim_end_matches(DELETED));
     (program == plan.binary.path.canonicalize().ok()?).then_some(pid)
 }

@@ -8,6 +8,7 @@ use coracle_migrate::switch::service::Unit;
 
 use super::remove;
 use super::target::{Layout, PACKAGED_SERVICES};
+use crate::cli::install::restart_marker;
 use crate::cli::kubectl;
 
 /// Removes every service of the installed binary.
@@ -35,6 +36,7 @@ pub(super) fn remove_all(layout: &Layout<'_>, errors: &mut Vec<String>) {
                 remove(&Path::new("/etc/logrotate.d").join(&service), errors);
             }
         }
+        remove(&restart_marker(service.trim_end_matches(".service")), errors);
         remove(&layout.file_of(&service), errors);
         remove(&layout.environment_of(&service), errors);
         control("systemctl", &["daemon-reload"]);

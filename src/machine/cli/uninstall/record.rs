@@ -1,0 +1,108 @@
+//! The links that the installer leaves beside its binary. One that ends in `.start` leads to the start file of an installation
+//! without a service manager, and one that ends in `.unit` to a unit outside the usual directory.
+//!
+//! A link may be stale. So it can stop an uninstallation, or confirm a data directory that the user names, but never selects one.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::bail;
+use coracle_common::instance::Instance;
+use coracle_migrate::switch::files;
+use coracle_node::lock::DataDirLock;
+
+use super::remove;
+use crate::cli::install::start_file;
+use crate::cli::terminal::shell_word;
+use crate::configuration::Role;
+
+/// The data directories of the installations without a service manager.
+pub(super) struct Record {
+    data_dirs: Vec<PathBuf>,
+    keeps_data: bool,
+}
+
+impl Record {
+    pub fn read(binary: &Path, keeps_data: bool) -> Record {
+        let linked = directories(binary, "start").into_iter().filter_map(|dir| dir.parent().map(Path::to_owned));
+        // A read-only directory has no link.
+        let running = Instance::data_dirs().into_iter().filter(|dir| is_installed(dir) && is_run_by(binary, dir));
+        Record { data_dirs: linked.chain(running).collect(), keeps_data }
+    }
+
+    /// Whether the installer has set up the instance that is in `data_dir` now.
+    pub fn confirms(&self, data_dir: &Path) -> bool {
+        is_installed(data_dir) && self.data_dirs.iter().any(|dir| Instance::of(dir) == Instance::of(data_dir))
+    }
+
+    /// An instance beside `selected` that needs the binary or `/etc/coracle`.
+    pub fn other_instance(&self, selected: &Path) -> Option<&PathBuf> {
+        // With `--keep-data`, the only harm is an instance that runs on without its binary.
+        self.others(selected).find(|dir| is_installed(dir) && (!self.keeps_data || is_active(dir)))
+    }
+
+    /// Fails if the installer has used another data directory than `selected`, which the user has not named.
+    pub fn refuse_guess(&self, binary: &Path, selected: &Path) -> anyhow::Result<()> {
+        let is_sudo = std::env::var_os("SUDO_USER").is_some_and(|user| user != "root");
+        let (sudo, flags) = (if is_sudo { "sudo " } else { "" }, if self.keeps_data { " --keep-data" } else { "" });
+        let word = |path: &Path| shell_word(&path.to_string_lossy());
+        let program = word(&std::env::current_exe().unwrap_or_else(|_| binary.into()));
+        let is_at_risk = !self.keeps_data && selected.exists() && !self.confirms(selected);
+        let (other, advice) = match (self.other_instance(selected), self.others(selected).next()) {
+            (Some(other), _) => {
+                let command = format!("{sudo}env CORACLE_DATA_DIR={} {program} uninstall{flags}", word(other));
+                (other, format!("To uninstall it, run:\n  {command}"))
+            }
+            (None, Some(other)) if is_at_risk => {
+                let advice = "That instance is missing: if its disk is not mounted, mount it and repeat the command.";
+                let command = format!("{sudo}{program} uninstall --keep-data");
+                (other, format!("{advice}\nTo remove Coracle without deleting any data, run:\n  {command}"))
+            }
+            _ => return Ok(()),
+        };
+        let (other, selected) = (word(other), word(selected));
+        bail!("Coracle was installed with the data directory {other}, not {selected}; nothing was removed.\n{advice}")
+    }
+
+    fn others(&self, selected: &Path) -> impl Iterator<Item = &PathBuf> {
+        let selected = Instance::of(selected);
+        self.data_dirs.iter().filter(move |dir| Instance::of(dir) != selected)
+    }
+}
+
+/// The directories into which the links with this extension lead.
+pub(super) fn directories(binary: &Path, extension: &str) -> Vec<PathBuf> {
+    links(binary, extension).filter_map(|link| Some(link.read_link().ok()?.parent()?.to_owned())).collect()
+}
+
+/// Removes the links that lead nowhere. One to a start file stays with kept data, whose disk may not be mounted.
+pub(super) fn remove_dangling(binary: &Path, keeps_data: bool, errors: &mut Vec<String>) {
+    let extensions = if keeps_data { &["unit"][..] } else { &["unit", "start"] };
+    for link in extensions.iter().flat_map(|extension| links(binary, extension)).filter(|link| !link.exists()) {
+        remove(&link, errors);
+    }
+}
+
+/// Whether the installer has set up an instance here, without a service manager.
+pub(in crate::cli) fn is_installed(data_dir: &Path) -> bool {
+    [Role::Server, Role::Agent].into_iter().any(|role| start_file(data_dir, role).is_file())
+}
+
+/// Whether the process of an instance runs, or its pods may.
+pub(in crate::cli) fn is_active(data_dir: &Path) -> bool {
+    DataDirLock::holder(data_dir).is_some() || Instance::of(data_dir).run_dir().exists()
+}
+
+fn links(binary: &Path, extension: &str) -> impl Iterator<Item = PathBuf> {
+    let is_link = move |path: &PathBuf| {
+        path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".coracle"))
+            && path.extension().is_some_and(|found| found == extension)
+            && path.is_symlink()
+    };
+    files::entries(&binary.with_file_name("")).into_iter().filter(is_link)
+}
+
+/// `INSTALL_CORACLE_BIN_DIR` may have put this binary into a read-only directory, and thus elsewhere than `binary`.
+fn is_run_by(binary: &Path, data_dir: &Path) -> bool {
+    let program = DataDirLock::holder(data_dir).and_then(|pid| std::fs::read_link(format!("/proc/{pid}/exe")).ok());
+    program.is_some_and(|program| program == binary || std::env::current_exe().is_ok_and(|own| own == program))
+}
