@@ -379,6 +379,25 @@ fn uninstall_removes_a_binary_in_another_directory_or_names_it() {
 }
 
 #[test]
+fn uninstall_leaves_the_binaries_that_the_installation_does_not_use() {
+    beside_other_data(
+        r#"mkdir /opt/own /etc/coracle
+        cp "$0" /opt/own/coracle
+        export INSTALL_CORACLE_BIN_DIR=/opt/own CORACLE_DATA_DIR="$custom"
+        INSTALL_CORACLE_BIN_DIR_READ_ONLY=true /opt/own/coracle install --disable-agent
+        /opt/own/coracle uninstall --yes
+        test ! -e "$custom"
+        test -L /usr/local/bin/coracle
+        test -d /etc/coracle
+
+        INSTALL_CORACLE_SKIP_START=true /opt/own/coracle install --disable-agent
+        ln /opt/own/coracle /opt/own/coracle-copy
+        /opt/own/coracle-copy uninstall --yes
+        test "$(ls -A /opt/own)" = coracle-copy"#,
+    );
+}
+
+#[test]
 fn uninstall_reads_the_variables_beside_a_linked_unit() {
     beside_other_data(
         r#"mkdir -p /run/systemd/system /opt/units

@@ -94,8 +94,10 @@ fn layout() -> Layout<'static> {
             }
         }
     }
-    if !has_marker(&OWN_BINARY) && !record::directories(&OWN_BINARY, "start").is_empty() {
-        return Layout { binary: OWN_BINARY.as_path(), package: None, ..usual };
+    // The links record the installer's binary, and not a copy that the user keeps beside it under another name.
+    let binary = OWN_BINARY.with_file_name("coracle");
+    if !has_marker(&binary) && !record::directories(&binary, "start").is_empty() {
+        return Layout { binary: Box::leak(binary.into_boxed_path()), package: None, ..usual };
     }
     usual
 }

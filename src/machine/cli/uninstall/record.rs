@@ -17,7 +17,10 @@ use crate::configuration::Role;
 
 /// The data directories of the installations without a service manager.
 pub(super) struct Record {
+    /// Those of the binary that an uninstallation would remove.
     data_dirs: Vec<PathBuf>,
+    /// Those that this program runs. It may be another binary, with no link beside it, so these confirm nothing.
+    run_by_self: Vec<PathBuf>,
     keeps_data: bool,
 }
 
@@ -25,8 +28,9 @@ impl Record {
     pub fn read(binary: &Path, keeps_data: bool) -> Record {
         let linked = directories(binary, "start").into_iter().filter_map(|dir| dir.parent().map(Path::to_owned));
         // A read-only directory has no link.
-        let running = Instance::data_dirs().into_iter().filter(|dir| is_installed(dir) && is_run_by(binary, dir));
-        Record { data_dirs: linked.chain(running).collect(), keeps_data }
+        let data_dirs = linked.chain(run_by(binary)).collect();
+        let run_by_self = std::env::current_exe().map(|own| run_by(&own)).unwrap_or_default();
+        Record { data_dirs, run_by_self, keeps_data }
     }
 
     /// Whether the installer has set up the instance that is in `data_dir` now.
@@ -65,7 +69,7 @@ impl Record {
 
     fn others(&self, selected: &Path) -> impl Iterator<Item = &PathBuf> {
         let selected = Instance::of(selected);
-        self.data_dirs.iter().filter(move |dir| Instance::of(dir) != selected)
+        self.data_dirs.iter().chain(&self.run_by_self).filter(move |dir| Instance::of(dir) != selected)
     }
 }
 
@@ -101,8 +105,9 @@ fn links(binary: &Path, extension: &str) -> impl Iterator<Item = PathBuf> {
     files::entries(&binary.with_file_name("")).into_iter().filter(is_link)
 }
 
-/// `INSTALL_CORACLE_BIN_DIR` may have put this binary into a read-only directory, and thus elsewhere than `binary`.
-fn is_run_by(binary: &Path, data_dir: &Path) -> bool {
-    let program = DataDirLock::holder(data_dir).and_then(|pid| std::fs::read_link(format!("/proc/{pid}/exe")).ok());
-    program.is_some_and(|program| program == binary || std::env::current_exe().is_ok_and(|own| own == program))
+/// The data directories of the installed instances whose process runs `binary`.
+fn run_by(binary: &Path) -> Vec<PathBuf> {
+    let program = |dir: &Path| std::fs::read_link(format!("/proc/{}/exe", DataDirLock::holder(dir)?)).ok();
+    let is_match = |dir: &PathBuf| is_installed(dir) && program(dir).is_some_and(|program| program == binary);
+    Instance::data_dirs().into_iter().filter(is_match).collect()
 }
