@@ -123,11 +123,14 @@ fn a_container_is_killed_as_a_whole_unless_single_processes_are_chosen() {
 
 #[test]
 #[ignore = "needs cgroup v2"]
-fn a_container_has_the_weight_that_runc_gives_also_after_an_upgrade() {
+fn a_container_has_its_quota_and_the_weight_that_runc_gives_also_after_an_upgrade() {
     require_guest();
     let mut server = Server::start(&[]);
     import_shell(&server);
-    run_pod(&server, "web", "shell:1", &json!({"requests": {"cpu": "1"}}));
+    run_pod(&server, "web", "shell:1", &json!({"requests": {"cpu": "1"}, "limits": {"cpu": "1500m"}}));
+    for name in ["cpu.max", "../cpu.max"] {
+        assert_eq!(read(container_file(&server, "web", name)), "150000 100000", "{name}");
+    }
     let weight = container_file(&server, "web", "cpu.weight");
     assert_eq!(read(weight.clone()), "100");
     assert_eq!(read(container_file(&server, "web", "../cpu.weight")), "39");
