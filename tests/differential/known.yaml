@@ -37,6 +37,10 @@
 - reason: "A new cluster: kube-system records Coracle's defaults."
   class: Namespace\.(managedFields|metadata\.annotations)
   ours: .*coracle\.io/.*
+- reason: "A new cluster: the API's EndpointSlice names each server, so that agents can verify it."
+  class: EndpointSlice\.(managedFields|metadata\.annotations)
+  request: .* default kubernetes
+  ours: .*coracle\.io/servers.*
 - reason: Each server has its own authorities and names for aggregated APIs.
   class: ConfigMap\.(managedFields|data\.(client-ca-file|requestheader-(allowed-names|client-ca-file|uid-headers)))
   request: .* kube-system extension-apiserver-authentication
@@ -91,3 +95,7 @@
   class: 'cause extra metadata\.labels: Invalid value: .*'
   kind: Job
   request: POST \S+ \(metadata\.name bad value\).*
+- reason: The notation of a byte that is not UTF-8 depends on the version of Go that has compiled upstream.
+  class: "message: .*invalid character .*"
+  upstream: .*invalid character '\\x[89a-f][0-9a-f]' .*
+  ours: .*invalid character '\\u00[89a-f][0-9a-f]' .*

@@ -11,6 +11,11 @@
   keys: process Cap(Bnd|Eff|Prm)
   reference: .*05fb
   coracle: .*15fa
+- reason: The reference passes on signal 32 as ignored if glibc's posix_spawn has started one of its ancestors.
+  pods: default-process
+  keys: output text
+  reference: SigBlk:\t0{16}\|SigIgn:\t0{8}80{7}
+  coracle: SigBlk:\t0{16}\|SigIgn:\t0{16}
 - reason: An unknown capability has an event.
   pods: capability-unknown
   keys: events Warning UnknownCapability
