@@ -44,7 +44,8 @@ impl Record {
         self.others(selected).find(|dir| is_installed(dir) && (!self.keeps_data || is_active(dir)))
     }
 
-    /// Fails if the installer has used another data directory than `selected`, which the user has not named.
+    /// Fails if the installer has used another data directory than `selected`, which the user has not named, or if only
+    /// other instances are active.
     pub fn refuse_guess(&self, binary: &Path, selected: &Path) -> anyhow::Result<()> {
         let is_sudo = std::env::var_os("SUDO_USER").is_some_and(|user| user != "root");
         let (sudo, flags) = (if is_sudo { "sudo " } else { "" }, if self.keeps_data { " --keep-data" } else { "" });
@@ -61,7 +62,19 @@ impl Record {
                 let command = format!("{sudo}{program} uninstall --keep-data");
                 (other, format!("{advice}\nTo remove Coracle without deleting any data, run:\n  {command}"))
             }
-            _ => return Ok(()),
+            _ if is_active(selected) => return Ok(()),
+            _ => {
+                let Some(other) = Instance::data_dirs().into_iter().find(|dir| is_active(dir)) else { return Ok(()) };
+                // Only the binary of that instance finds the record of its installation.
+                let its_program = program_in(&other).filter(|path| path.exists()).map(|path| word(&path));
+                let (other, selected) = (word(&other), word(selected));
+                bail!(
+                    "an instance runs in {other}, and none in {selected}; nothing was removed.\n\
+                     If you mean {selected}, set CORACLE_DATA_DIR={selected}. To uninstall the one that runs, run:\n  \
+                     {sudo}env CORACLE_DATA_DIR={other} {} uninstall{flags}",
+                    its_program.unwrap_or(program)
+                );
+            }
         };
         let (other, selected) = (word(other), word(selected));
         bail!("Coracle was installed with the data directory {other}, not {selected}; nothing was removed.\n{advice}")
@@ -96,6 +109,11 @@ pub(in crate::cli) fn is_active(data_dir: &Path) -> bool {
     DataDirLock::holder(data_dir).is_some() || Instance::of(data_dir).run_dir().exists()
 }
 
+/// The binary that the process of an instance runs.
+pub(in crate::cli) fn program_in(data_dir: &Path) -> Option<PathBuf> {
+    std::fs::read_link(format!("/proc/{}/exe", DataDirLock::holder(data_dir)?)).ok()
+}
+
 fn links(binary: &Path, extension: &str) -> impl Iterator<Item = PathBuf> {
     let is_link = move |path: &PathBuf| {
         path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".coracle"))
@@ -107,7 +125,6 @@ fn links(binary: &Path, extension: &str) -> impl Iterator<Item = PathBuf> {
 
 /// The data directories of the installed instances whose process runs `binary`.
 fn run_by(binary: &Path) -> Vec<PathBuf> {
-    let program = |dir: &Path| std::fs::read_link(format!("/proc/{}/exe", DataDirLock::holder(dir)?)).ok();
-    let is_match = |dir: &PathBuf| is_installed(dir) && program(dir).is_some_and(|program| program == binary);
+    let is_match = |dir: &PathBuf| is_installed(dir) && program_in(dir).is_some_and(|program| program == binary);
     Instance::data_dirs().into_iter().filter(is_match).collect()
 }
