@@ -476,3 +476,92 @@ fn uninstall_leaves_the_services_of_other_packagers_and_those_that_shadow_its_ow
     let output = with_package(&Machine::new(), &format!("{WITHOUT_PACKAGE}\n{script}"));
     assert!(!output.contains("disable"), "{output}");
 }
+
+#[test]
+fn the_installer_does_not_replace_a_missing_instance_with_other_data() {
+    let output = beside_other_data(
+        r#"export INSTALL_CORACLE_SKIP_START=true
+        coracle install --disable-agent --data-dir "$custom"
+        mv "$custom" /var/lib/unmounted
+        mkdir "$custom"
+        if coracle install; then exit 1; fi
+        test "$(readlink /usr/local/bin/.coracle.start)" = "$custom/server/start"
+
+        mv /var/lib/coracle /var/lib/aside
+        coracle install --disable-agent
+        rm -r /var/lib/coracle
+        mv /var/lib/aside /var/lib/coracle"#,
+    );
+    assert!(output.contains("is missing, and /var/lib/coracle holds other data"), "{output}");
+    assert!(output.contains("is missing, so this run uses /var/lib/coracle"), "{output}");
+}
+
+#[test]
+fn another_binary_does_not_guess_the_data_directory_beside_a_running_instance() {
+    let output = beside_other_data(
+        r#"mkdir /opt/own /etc/coracle
+        cp "$0" /opt/own/coracle
+        INSTALL_CORACLE_BIN_DIR=/opt/own coracle install --disable-agent --data-dir "$custom"
+        if coracle install; then exit 1; fi
+        test ! -L /usr/local/bin/.coracle.start
+        refused
+        test -d /etc/coracle
+        paste
+        test ! -e "$custom"
+        no_trace /opt/own
+        if CORACLE_DATA_DIR=$custom coracle uninstall --yes; then exit 1; fi"#,
+    );
+    for part in ["set INSTALL_CORACLE_BIN_DIR=/opt/own;", "and none in /var/lib/coracle", "does not exist; nothing was"]
+    {
+        assert!(output.contains(part), "{part} is missing in: {output}");
+    }
+}
+
+#[test]
+fn a_second_node_is_refused_before_anything_is_written() {
+    let output = beside_other_data(
+        r#"ip link add other type bridge
+        ip link set other alias 'coracle-0123abcd bridge'
+        if coracle install --data-dir "$custom"; then exit 1; fi
+        ip link delete other
+        test ! -e "$custom"
+        test ! -L /usr/local/bin/.coracle.start"#,
+    );
+    assert!(output.contains("has its pod network"), "{output}");
+}
+
+#[test]
+fn a_service_keeps_its_data_directory_until_its_instance_is_stopped() {
+    // The stand-in for systemd starts nothing, so the first run provides the process.
+    beside_other_data(
+        r#"coracle install --disable-agent --data-dir "$custom"
+        mkdir -p /run/systemd/system
+        export INSTALL_CORACLE_SKIP_START=true
+        coracle install --disable-agent --data-dir "$custom"
+        if coracle install --data-dir /var/lib/second 2>/run/refusal; then exit 1; fi
+        if grep /var/lib/second /etc/systemd/system/coracle.service; then exit 1; fi
+        sh -c "$(grep 'still runs' /run/refusal | cut -d '`' -f 2)"
+        grep -x 'stop coracle' /run/calls
+        coracle install --data-dir /var/lib/second
+        grep /var/lib/second /etc/systemd/system/coracle.service"#,
+    );
+}
+
+#[test]
+fn the_settings_of_a_unit_in_another_directory_are_kept_and_printed_at_its_removal() {
+    let output = beside_other_data(
+        r#"mkdir -p /run/systemd/system /opt/units
+        export INSTALL_CORACLE_SKIP_START=true
+        INSTALL_CORACLE_SYSTEMD_DIR=/opt/units coracle install --disable-agent --data-dir /var/lib/custom \
+            --alert-url https://127.0.0.1:9/planted
+        coracle install --max-pods=60
+        test ! -e /etc/systemd/system/coracle.service
+        coracle uninstall --keep-data >/run/printed
+        cat /run/printed
+        if grep planted /run/printed; then exit 1; fi"#,
+    );
+    for part in ["  server --data-dir /var/lib/custom --disable-agent ", "--max-pods=60", "CORACLE_ALERT_URL"] {
+        let (_, reminder) = output.split_once("give a new installation").unwrap();
+        assert!(reminder.contains(part), "{part} is missing in: {output}");
+    }
+}

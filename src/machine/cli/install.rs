@@ -41,6 +41,7 @@ use coracle_apimachinery::release::Stamp;
 use coracle_common::files::private_folder;
 use coracle_migrate::switch::files::{self, FileError, failed};
 use coracle_migrate::switch::service::UNITS;
+use coracle_node::DATA_DIR;
 use coracle_node::saved_token::{self, TOKEN_FILE};
 
 use self::binary::Binary;
@@ -50,6 +51,7 @@ use self::error::InstallError;
 pub(crate) use self::options::OWN_FLAGS;
 use self::options::Options;
 pub(super) use self::restart::marker_of as restart_marker;
+pub(super) use self::saved::reminder;
 pub(super) use self::service::start_file;
 use self::service::{Init, Service};
 use self::settings::{Schema, Settings};
@@ -141,6 +143,8 @@ impl Plan {
         let links = if options.is_k3s { k3s::link_directories(binary.directory())? } else { k3s::NewLinks::default() };
         let (saved_role, saved) = saved::read(&schema, &options, &service)?;
         service.role = options.role.or(saved_role).unwrap_or(service.role);
+        let saved_data_dir =
+            saved_role.map(|role| saved.value(role, "data-dir").map_or_else(|| DATA_DIR.into(), PathBuf::from));
         let mut given = options.given.clone();
         if service.role == Role::Agent {
             if options.is_quickstart {
@@ -175,10 +179,11 @@ impl Plan {
         let is_first_node = effective.has_node && options.starts() && !options.is_k3s && !service.file().is_file();
         let is_beside_k3s = is_first_node && service.init == Init::Systemd && k3s::is_running(&service);
         let plan = Plan { options, binary, service, settings, effective, token, agent_token, is_beside_k3s };
-        if plan.service.init == Init::None {
-            checks::of_earlier_instance(&plan)?;
-        }
+        checks::of_earlier_instance(&plan, saved_data_dir)?;
         if plan.effective.has_node && !plan.is_beside_k3s {
+            if plan.options.starts() {
+                checks::of_network(&plan.effective.data_dir)?;
+            }
             checks::of_machine(&plan)?;
         }
         Ok((plan, links))

@@ -169,7 +169,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     let owns_settings = whole && (installed || is_alone());
     let (existed, has_run) = (data_dir.exists(), coracle_node::lock::pid_file(&data_dir).exists());
     if !whole && !existed {
-        bail!("--data-dir {:?}: no such directory", data_dir.display());
+        bail!("the data directory {:?} does not exist; nothing was removed", data_dir.display());
     }
     super::migrate::require_none(&data_dir)?;
     let exclusive = data_dir == layout.data_dir;
@@ -221,6 +221,10 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         let _ = coracle_kubelet::shutdown::request::end_fenced_pods(&run_dir);
     }
     if whole {
+        // The files of the services are the only record of their settings. Those of a package stay.
+        if args.keep_data && layout.package.is_none() {
+            units.iter().filter_map(|unit| reminder(&layout, unit)).for_each(|text| println!("{text}"));
+        }
         service::remove_all(&layout, &mut errors);
     }
     stop_server(&data_dir, &mut errors);
@@ -315,6 +319,11 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     Ok(fail(&errors))
+}
+
+fn reminder(layout: &Layout<'_>, unit: &str) -> Option<String> {
+    let variables = layout.environment(unit).into_keys().filter(|name| !name.starts_with('#')).collect();
+    super::install::reminder(&layout.start(unit)?, variables, &layout.data_dir_of(unit).ok()?)
 }
 
 fn fail(errors: &[String]) -> ExitCode {

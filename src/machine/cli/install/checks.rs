@@ -6,7 +6,8 @@ use std::process::Stdio;
 
 use coracle_common::child;
 use coracle_common::instance::Instance;
-use coracle_migrate::switch::files::failed;
+use coracle_migrate::switch::files::{self, failed};
+use coracle_network::NetworkError;
 use coracle_node::DATA_DIR;
 
 use super::error::InstallError;
@@ -17,7 +18,7 @@ use super::{Plan, TOKEN_FILE, has_content, start};
 use crate::cli::check_config::{self, Requirement};
 use crate::cli::client::print_line;
 use crate::cli::terminal;
-use crate::cli::uninstall::record::{is_active, is_installed};
+use crate::cli::uninstall::record::{is_active, is_installed, program_in};
 use crate::configuration::sources::MOVED_FLAGS;
 use crate::configuration::{KUBECONFIG, Role};
 
@@ -78,16 +79,64 @@ pub fn of_settings(
     Ok(effective)
 }
 
-/// Without a service manager, nothing would stop the instance in the earlier data directory, and its record would be lost.
-pub fn of_earlier_instance(plan: &Plan) -> Result<(), InstallError> {
+/// Keeps a run from abandoning an installed instance. `of_service` is the data directory in the files of a service.
+pub fn of_earlier_instance(plan: &Plan, of_service: Option<PathBuf>) -> Result<(), InstallError> {
+    let (service, selected) = (&plan.service, &plan.effective.data_dir);
     let is_named = plan.options.text("INSTALL_CORACLE_NAME").is_some();
+    let is_guess = plan.settings.value(service.role, "data-dir").is_none() && !is_active(selected);
     // Earlier installers left no link to the default directory.
-    let is_default = !is_named && start::running_in(plan, DATA_DIR.as_ref()).is_some();
-    let earlier = plan.service.linked_data_dir().or_else(|| is_default.then(|| DATA_DIR.into()));
-    match earlier.filter(|dir| Instance::of(dir) != Instance::of(&plan.effective.data_dir)) {
-        Some(dir) if is_installed(&dir) && is_active(&dir) => {
-            Err(InstallError::OtherDataDir(terminal::shell_word(&dir.to_string_lossy())))
+    let is_default =
+        !is_named && is_installed(DATA_DIR.as_ref()) && start::running_in(plan, DATA_DIR.as_ref()).is_some();
+    let earlier = match service.init {
+        Init::None => service.linked_data_dir().or_else(|| is_default.then(|| DATA_DIR.into())),
+        Init::Systemd | Init::OpenRc => of_service,
+    };
+    let Some(earlier) = earlier else {
+        return if is_guess && !is_named { of_other_binaries(plan) } else { Ok(()) };
+    };
+    if Instance::of(&earlier) == Instance::of(selected) {
+        return Ok(());
+    }
+    if service.init == Init::None && !is_installed(&earlier) {
+        let (missing, has_data) = (word(&earlier), !files::entries(selected).is_empty());
+        if is_guess && has_data {
+            return Err(InstallError::MissingInstance { missing, selected: word(selected) });
         }
+        print_line(format_args!(
+            "warning: the instance that was installed in {missing} is missing, so this run uses {} and forgets it; if its \
+             disk is only not mounted, mount it and install again with --data-dir {missing}",
+            word(selected)
+        ));
+    } else if is_active(&earlier) {
+        // A service manager would start the process again.
+        let stop = match service.init {
+            Init::Systemd => format!("systemctl stop {} && ", service.name),
+            Init::OpenRc => format!("rc-service {} stop && ", service.name),
+            Init::None => String::new(),
+        };
+        let program = if plan.binary.path.is_file() { word(&plan.binary.path) } else { "coracle".to_owned() };
+        return Err(InstallError::OtherDataDir { data_dir: word(&earlier), prefix: stop + &program });
+    }
+    Ok(())
+}
+
+/// The record of an installation is beside its binary, so a run with another `INSTALL_CORACLE_BIN_DIR` does not find it.
+fn of_other_binaries(plan: &Plan) -> Result<(), InstallError> {
+    let own = plan.binary.directory().canonicalize().ok();
+    for data_dir in Instance::data_dirs().into_iter().filter(|dir| is_installed(dir)) {
+        let directory = program_in(&data_dir).and_then(|program| program.parent().map(Path::to_owned));
+        if let Some(directory) = directory.filter(|directory| Some(directory) != own.as_ref()) {
+            return Err(InstallError::OtherBinDir { data_dir: word(&data_dir), directory: word(&directory) });
+        }
+    }
+    Ok(())
+}
+
+/// The node would refuse to start, but only after the installer has written its files and stopped the service.
+pub fn of_network(data_dir: &Path) -> Result<(), InstallError> {
+    match coracle_network::instances::check(Instance::of(data_dir).id(), &data_dir.join("agent")) {
+        Err(error @ NetworkError::OtherInstance(_)) => Err(InstallError::Network(error)),
+        // The checks of the machine report a kernel that cannot be read.
         _ => Ok(()),
     }
 }
@@ -121,4 +170,8 @@ fn refuse(options: &Options, error: InstallError) -> Result<(), InstallError> {
     }
     print_line(format_args!("warning: {error}"));
     Ok(())
+}
+
+fn word(path: &Path) -> String {
+    terminal::shell_word(&path.to_string_lossy())
 }

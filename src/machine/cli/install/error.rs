@@ -64,10 +64,22 @@ pub enum InstallError {
     )]
     OtherRole(&'static str),
     #[error(
-        "the installed instance still runs in {0}: to change the data directory, first stop it with `coracle uninstall \
-         --keep-data --data-dir {0}`"
+        "the installed instance still runs in {data_dir}: to change the data directory, first stop it with `{prefix} \
+         uninstall --keep-data --data-dir {data_dir}`"
     )]
-    OtherDataDir(String),
+    OtherDataDir { data_dir: String, prefix: String },
+    #[error(
+        "the instance that was installed in {missing} is missing, and {selected} holds other data: if a disk is not \
+         mounted, mount it and repeat the command; to use that other data, add --data-dir {selected}"
+    )]
+    MissingInstance { missing: String, selected: String },
+    #[error(
+        "an installed instance runs in {data_dir}: to change it, set INSTALL_CORACLE_BIN_DIR={directory}; to install a \
+         second one, add --data-dir"
+    )]
+    OtherBinDir { data_dir: String, directory: String },
+    #[error(transparent)]
+    Network(coracle_network::NetworkError),
     #[error(
         "the service's command {problem}, so its settings cannot be kept: edit {}, or give 'server' or 'agent', \
          --reset-settings and all flags",

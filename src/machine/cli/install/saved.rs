@@ -11,7 +11,8 @@ use super::options::Options;
 use super::quoting::{self, Backslash};
 use super::service::{self, Init, Service};
 use super::settings::{self, Schema, Settings};
-use crate::configuration::Role;
+use crate::cli::terminal::shell_word;
+use crate::configuration::{Role, secrecy};
 
 /// Returns the role of the service, if it has one, and its settings.
 pub fn read(schema: &Schema, options: &Options, service: &Service) -> Result<(Option<Role>, Settings), InstallError> {
@@ -47,6 +48,33 @@ pub fn read(schema: &Schema, options: &Options, service: &Service) -> Result<(Op
     // Earlier installers saved secrets among the flags.
     settings.hide_secrets(schema);
     Ok((role, settings))
+}
+
+/// What a new installation needs in place of a service with this `command`. Variables may be secret, so they are only named.
+pub fn reminder(command: &[String], variables: Vec<String>, data_dir: &Path) -> Option<String> {
+    let (schema, (role, arguments)) = (Schema::load(), command.split_first()?);
+    let mut settings = Settings { flags: schema.flags(arguments), ..Settings::default() };
+    // Earlier installers saved secrets among the flags.
+    settings.hide_secrets(&schema);
+    let mut names = Vec::from_iter(variables.into_iter().chain(settings.variables.into_keys()));
+    names.retain(|name| schema.key(name) != "data-dir");
+    let mut words = vec![role.clone()];
+    if data_dir != Path::new(DATA_DIR) {
+        words.extend(["--data-dir".to_owned(), data_dir.display().to_string()]);
+    }
+    for flag in settings.flags.into_iter().filter(|flag| flag.key != "data-dir") {
+        if flag.words.iter().all(|word| secrecy::in_value(word).is_empty()) {
+            words.extend(flag.words);
+        } else {
+            names.push(format!("--{}", flag.key));
+        }
+    }
+    if words == [Role::Server.name()] && names.is_empty() {
+        return None;
+    }
+    let line = Vec::from_iter(words.iter().map(|word| shell_word(word))).join(" ");
+    let rest = if names.is_empty() { String::new() } else { format!("\nand your values of {}", names.join(", ")) };
+    Some(format!("to continue with this data, give a new installation these arguments:\n  {line}{rest}"))
 }
 
 /// The role is required, because an agent whose command is not understood must not become a server.

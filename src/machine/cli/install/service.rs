@@ -51,19 +51,20 @@ impl Service {
             let expected = "an absolute path that contains only letters, digits and /._+@:-, as a service requires";
             return Err(options.invalid("INSTALL_CORACLE_BIN_DIR", expected));
         }
-        let units = options.path("INSTALL_CORACLE_SYSTEMD_DIR").unwrap_or_else(|| UNITS.into());
+        let suffix = options.text("INSTALL_CORACLE_NAME").map(|name| format!("-{name}")).unwrap_or_default();
+        let start_link = binary.directory().join(format!(".coracle{suffix}.start"));
+        let units = options.path("INSTALL_CORACLE_SYSTEMD_DIR").or_else(|| linked_units(&start_link));
+        let units = units.unwrap_or_else(|| UNITS.into());
         let exists = |name: &str| {
             units.join(format!("{name}.service")).is_file()
                 || (init == Init::OpenRc && Path::new(SCRIPTS).join(name).is_file())
         };
-        let (name, role, link) = match options.text("INSTALL_CORACLE_NAME") {
+        let (name, role) = match options.text("INSTALL_CORACLE_NAME") {
             Some(name) if name == "pods" || name.ends_with("-pods") || !is_plain(name, "._-") => {
                 let expected = "only letters, digits and ._-; the name must not be pods or end in -pods";
                 return Err(options.invalid("INSTALL_CORACLE_NAME", expected));
             }
-            Some(name) => {
-                (format!("coracle-{name}"), options.role.unwrap_or(Role::Server), format!(".coracle-{name}.start"))
-            }
+            Some(name) => (format!("coracle-{name}"), options.role.unwrap_or(Role::Server)),
             None => {
                 let role =
                     options.role.unwrap_or(if exists(name_of(Role::Agent)) { Role::Agent } else { Role::Server });
@@ -71,10 +72,10 @@ impl Service {
                 if exists(other) {
                     return Err(InstallError::OtherRole(other));
                 }
-                (name_of(role).to_owned(), role, ".coracle.start".to_owned())
+                (name_of(role).to_owned(), role)
             }
         };
-        Ok(Service { init, name, role, units, start_link: binary.directory().join(link) })
+        Ok(Service { init, name, role, units, start_link })
     }
 
     /// The unit of systemd, or the script of OpenRC.
@@ -167,6 +168,13 @@ pub fn write(plan: &Plan) -> Result<(), InstallError> {
 pub fn ask_systemd(arguments: &[&str]) -> String {
     let output = child::command("systemctl").args(arguments).output();
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
+}
+
+/// The directory of the unit that an earlier run has recorded, unless systemd prefers a unit in the usual directory.
+fn linked_units(start_link: &Path) -> Option<PathBuf> {
+    let unit = start_link.with_extension("unit").read_link().ok().filter(|unit| unit.is_file())?;
+    let is_shadowed = Path::new(UNITS).join(unit.file_name()?).symlink_metadata().is_ok_and(|usual| usual.is_file());
+    if is_shadowed { None } else { unit.parent().map(Path::to_owned) }
 }
 
 fn prepare_log(plan: &Plan) -> Result<(), FileError> {
