@@ -16,6 +16,11 @@
   keys: output text
   reference: SigBlk:\t0{16}\|SigIgn:\t0{8}80{7}
   coracle: SigBlk:\t0{16}\|SigIgn:\t0{16}
+- reason: On a busy machine the reference gives up waiting for its own cache, and mounts the volume at its next attempt.
+  pods: .*
+  keys: events Warning FailedMount
+  reference: '(( \| )?MountVolume\.SetUp failed for volume "[^"]+" : \[?(failed to sync (configmap|secret) cache: timed out waiting for the condition(, )?)+\]?)+'
+  coracle: \(absent\)
 - reason: An unknown capability has an event.
   pods: capability-unknown
   keys: events Warning UnknownCapability
