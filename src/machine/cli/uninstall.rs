@@ -322,8 +322,8 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn reminder(layout: &Layout<'_>, unit: &str) -> Option<String> {
-    let variables = layout.environment(unit).into_keys().filter(|name| !name.starts_with('#')).collect();
-    super::install::reminder(&layout.start(unit)?, variables, &layout.data_dir_of(unit).ok()?)
+    let variables = std::fs::read_to_string(layout.environment_of(unit)).unwrap_or_default();
+    super::install::reminder(&layout.start(unit)?, &variables, &layout.data_dir_of(unit).ok()?)
 }
 
 fn fail(errors: &[String]) -> ExitCode {

@@ -51,12 +51,13 @@ pub fn read(schema: &Schema, options: &Options, service: &Service) -> Result<(Op
 }
 
 /// What a new installation needs in place of a service with this `command`. Variables may be secret, so they are only named.
-pub fn reminder(command: &[String], variables: Vec<String>, data_dir: &Path) -> Option<String> {
+pub fn reminder(command: &[String], variables: &str, data_dir: &Path) -> Option<String> {
     let (schema, (role, arguments)) = (Schema::load(), command.split_first()?);
-    let mut settings = Settings { flags: schema.flags(arguments), ..Settings::default() };
+    let mut settings = Settings { flags: schema.flags(arguments), ..read_variables(variables).unwrap_or_default() };
     // Earlier installers saved secrets among the flags.
     settings.hide_secrets(&schema);
-    let mut names = Vec::from_iter(variables.into_iter().chain(settings.variables.into_keys()));
+    let foreign = settings.foreign.into_iter().map(|(name, _)| name);
+    let mut names = Vec::from_iter(settings.variables.into_keys().chain(foreign));
     names.retain(|name| schema.key(name) != "data-dir");
     let mut words = vec![role.clone()];
     if data_dir != Path::new(DATA_DIR) {
