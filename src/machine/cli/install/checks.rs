@@ -107,7 +107,7 @@ pub fn of_earlier_instance(plan: &Plan, of_service: Option<PathBuf>) -> Result<(
              disk is only not mounted, mount it and install again with --data-dir {missing}",
             word(selected)
         ));
-    } else if is_active(&earlier) {
+    } else if earlier.exists() && is_active(&earlier) {
         // A service manager would start the process again.
         let stop = match service.init {
             Init::Systemd => format!("systemctl stop {} && ", service.name),
