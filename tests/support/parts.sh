@@ -21,6 +21,8 @@ slow_parts() {
 	defined_parts | grep -vxE 'vm|.*-(figures|screenshots)' | grep -vxFf <(printf '%s\n' "${builds[@]}" "${defaults[@]}" "${linters[@]}")
 }
 
+is_too_late() { [ "$1" = short ] && [ -n "${NO_START_AFTER:-}" ] && [ "$EPOCHSECONDS" -gt "$NO_START_AFTER" ]; } # full | short
+
 install_tools() { # part, full | short
 	if [ "$2" = short ] && is_function "tools_for_short_$1"; then "tools_for_short_$1"
 	elif is_function "tools_for_$1"; then "tools_for_$1"
