@@ -543,7 +543,14 @@ fn a_service_keeps_its_data_directory_until_its_instance_is_stopped() {
         sh -c "$(grep 'still runs' /run/refusal | cut -d '`' -f 2)"
         grep -x 'stop coracle' /run/calls
         coracle install --data-dir /var/lib/second
-        grep /var/lib/second /etc/systemd/system/coracle.service"#,
+        grep /var/lib/second /etc/systemd/system/coracle.service
+
+        # The run directory outlasts a stopped service whose data has been moved.
+        mkdir -p /var/lib/second /run/coracle/$(printf /var/lib/second | sha256sum | cut -c1-8)
+        mv /var/lib/second /var/lib/moved
+        coracle install --data-dir /var/lib/moved >/run/printed
+        grep 'its pods may still run' /run/printed
+        grep /var/lib/moved /etc/systemd/system/coracle.service"#,
     );
 }
 
@@ -553,9 +560,10 @@ fn the_settings_of_a_unit_in_another_directory_are_kept_and_printed_at_its_remov
         r#"mkdir -p /run/systemd/system /opt/units
         export INSTALL_CORACLE_SKIP_START=true
         INSTALL_CORACLE_SYSTEMD_DIR=/opt/units coracle install --disable-agent --data-dir /var/lib/custom \
-            --alert-url https://127.0.0.1:9/planted
+            --alert-url https://127.0.0.1:9/planted/api/v2/alerts
         coracle install --max-pods=60
         test ! -e /etc/systemd/system/coracle.service
+        printf 'NOTE="first\nplanted=="\nOTHER=first\\\nplanted==\n' >>/opt/units/coracle.service.env
         coracle uninstall --keep-data >/run/printed
         cat /run/printed
         if grep planted /run/printed; then exit 1; fi"#,

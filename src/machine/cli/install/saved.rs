@@ -109,12 +109,13 @@ fn read_variables(text: &str) -> Result<Settings, InstallError> {
         }
         let mut written = rest.to_owned();
         let value = loop {
-            if !written.starts_with(['"', '\'']) {
-                break written.trim_end().to_owned();
-            }
-            let split = quoting::split(&written, Backslash::Escapes);
-            if split.unclosed.is_none() {
-                break split.words.concat();
+            if written.starts_with(['"', '\'']) {
+                let split = quoting::split(&written, Backslash::Escapes);
+                if split.unclosed.is_none() {
+                    break split.words.concat();
+                }
+            } else if !written.ends_with('\\') || lines.clone().next().is_none() {
+                break written.replace("\\\n", "").trim_end().to_owned();
             }
             let more = lines.next().ok_or_else(|| InstallError::UnclosedQuote(format!("the saved variable {name}")))?;
             written = format!("{written}\n{more}");
