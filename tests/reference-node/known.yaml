@@ -1,4 +1,4 @@
-# The differences that do not fail a comparison. docs/compatibility.md gives the reasons in full.
+# The differences that do not fail a comparison. docs/compatibility.md explains those that do not come from the test's setup.
 #
 # An entry covers a difference if each of its regular expressions matches the whole text:
 #   pods                 the variant's name
