@@ -18,6 +18,8 @@ if [ "$1" = postgres ] && [ ! -s "$PGDATA/PG_VERSION" ]; then
     initdb --username="$POSTGRES_USER" --pwfile=/tmp/password --no-locale --encoding=UTF8 --auth-local=trust --auth-host=scram-sha-256
     echo "host all all all scram-sha-256" >>"$PGDATA/pg_hba.conf"
     echo "listen_addresses = '*'" >>"$PGDATA/postgresql.conf"
+    # After a power cut, lines that were not synced are null bytes, which PostgreSQL refuses.
+    sync "$PGDATA/pg_hba.conf" "$PGDATA/postgresql.conf"
     echo "CREATE DATABASE \"$POSTGRES_USER\"" | postgres --single postgres
 fi
 # PostgreSQL refuses what `fsGroup` opens to a group.
@@ -35,7 +37,7 @@ pub fn import_postgres_into(dir: std::path::PathBuf, data_dirs: &[std::path::Pat
     let packages = std::fs::read_dir("/usr/lib/postgresql").expect("the tests need the package postgresql");
     let version = packages.flatten().map(|entry| entry.file_name().into_string().unwrap()).max().unwrap();
     let programs = format!("/usr/lib/postgresql/{version}/bin");
-    let files = ImageFiles::shell_in(dir, &["sh", "date", "mv", "find", "ls", "cat", "chmod", "rm", "sleep"]);
+    let files = ImageFiles::shell_in(dir, &["sh", "date", "mv", "find", "ls", "cat", "chmod", "rm", "sleep", "sync"]);
     for program in ["postgres", "initdb", "psql", "pg_isready", "pg_dump", "pg_restore", "pg_ctl", "pgbench"] {
         files.program(&format!("{programs}/{program}"));
     }
