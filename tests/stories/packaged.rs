@@ -564,8 +564,10 @@ fn the_settings_of_a_unit_in_another_directory_are_kept_and_printed_at_its_remov
         coracle install --max-pods=60
         test ! -e /etc/systemd/system/coracle.service
         printf 'NOTE="first\nplanted=="\nOTHER=first\\\nplanted==\n' >>/opt/units/coracle.service.env
+        printf '%s\n' 'ENDED=x\\' FOLLOWING=1 >>/opt/units/coracle.service.env
         coracle uninstall --keep-data >/run/printed
         cat /run/printed
+        grep FOLLOWING /run/printed
         if grep planted /run/printed; then exit 1; fi"#,
     );
     for part in ["  server --data-dir /var/lib/custom --disable-agent ", "--max-pods=60", "CORACLE_ALERT_URL"] {

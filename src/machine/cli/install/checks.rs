@@ -116,7 +116,8 @@ pub fn of_earlier_instance(plan: &Plan, of_service: Option<PathBuf>) -> Result<(
         };
         let program = if plan.binary.path.is_file() { word(&plan.binary.path) } else { "coracle".to_owned() };
         return Err(InstallError::OtherDataDir { data_dir: word(&earlier), prefix: stop + &program });
-    } else if is_active(&earlier) {
+    }
+    if !earlier.exists() && is_active(&earlier) {
         let missing = word(&earlier);
         print_line(format_args!("warning: {missing} is missing, but its pods may still run; reboot to end them"));
     }

@@ -109,12 +109,14 @@ fn read_variables(text: &str) -> Result<Settings, InstallError> {
         }
         let mut written = rest.to_owned();
         let value = loop {
+            // Two backslashes stand for one, and do not continue the line.
+            let is_continued = written.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1;
             if written.starts_with(['"', '\'']) {
                 let split = quoting::split(&written, Backslash::Escapes);
                 if split.unclosed.is_none() {
                     break split.words.concat();
                 }
-            } else if !written.ends_with('\\') || lines.clone().next().is_none() {
+            } else if !is_continued || lines.clone().next().is_none() {
                 break written.replace("\\\n", "").trim_end().to_owned();
             }
             let more = lines.next().ok_or_else(|| InstallError::UnclosedQuote(format!("the saved variable {name}")))?;
