@@ -111,6 +111,8 @@ routes! {
     KUBELET_NAMESPACES: Api "POST" "/coracle/kubelet/namespaces", Nodes;
     /// Takes a list of `NAME@DIGEST`, and maps those that the cluster lacks to whether it has a record of their removal.
     KUBELET_REMOVED_IMAGES: Api "POST" "/coracle/kubelet/removed-images", Nodes;
+    /// Returns an imported image of the backup, or one of its layers, to a node that may have it.
+    KUBELET_SAVED_IMAGE: Api "POST" "/coracle/kubelet/saved-image", Nodes;
     CERTIFICATES: Api "GET" "/coracle/v1/certificates", Readers;
     ROTATION: Api "GET" "/coracle/v1/certificates/rotation", Readers;
     HOLDER: Api "GET" "/coracle/v1/holder", Readers;
@@ -172,6 +174,12 @@ routes! {
     NODE_RELAY: Link "POST" "/coracle/relay", Servers;
     /// The node deletes its copies of the removed images of `?namespace=&purge=`, and returns those that it has kept.
     NODE_REMOVED_IMAGES: Link "POST" "/coracle/removed-images", Servers;
+    /// The names of the node's images, for a backup.
+    NODE_IMAGES: Link "GET" "/coracle/images", Servers;
+    /// Describes the image of `?name=` for a backup. With `&pull=true`, the node pulls it if necessary.
+    NODE_SAVED_IMAGE: Link "POST" "/coracle/images", Servers;
+    /// A layer of an image that the node has described, by its digest.
+    NODE_SAVED_LAYER: Link "GET" "/coracle/images/*", Servers;
 }
 
 /// The row of a request.

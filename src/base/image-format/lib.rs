@@ -14,6 +14,7 @@
 //! | [`bounds`] | limits on the memory and disk that an image may use |
 //! | [`config`] | reading an image's configuration |
 //! | [`manifest`] | manifests and indexes, the entry for this machine |
+//! | [`saved`] | imported images on their way into a backup and back |
 //! | `error` | why an image is not available |
 #![forbid(unsafe_code)]
 
@@ -28,6 +29,7 @@ pub mod json;
 pub mod manifest;
 pub mod platform;
 pub mod reference;
+pub mod saved;
 pub mod tar_reader;
 
 pub use config::ImageConfig;

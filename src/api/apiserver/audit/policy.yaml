@@ -31,7 +31,7 @@ rules:
   - level: None
     userGroups: ["system:nodes"]
     verbs: [post]
-    nonResourceURLs: ["/coracle/kubelet/namespaces", "/coracle/kubelet/removed-images"]
+    nonResourceURLs: ["/coracle/kubelet/namespaces", "/coracle/kubelet/removed-images", "/coracle/kubelet/saved-image"]
   - level: None
     userGroups: ["system:nodes", "system:serviceaccounts:kube-system"]
     verbs: [update, patch]
