@@ -12,6 +12,8 @@
 //! | `layers` | unpacked layers and their lifetime |
 //! | `import` | images from archives |
 //! | `inherit` | images from the store of another runtime |
+//! | `pack` | an unpacked layer as a tar again |
+//! | [`saved`] | images into a backup, and back |
 //! | `lend` | a cache whose layers several stores use |
 //! | [`pull`] | images from registries |
 //! | `pull_queue` | one pull at a time for a name and its credentials |
@@ -40,6 +42,7 @@ mod layers;
 mod lend;
 mod marks;
 pub mod overlay;
+mod pack;
 mod proof;
 pub mod pull;
 mod pull_queue;
@@ -47,6 +50,7 @@ mod pull_stored;
 mod read_ahead;
 pub mod registry;
 pub mod rootfs;
+pub mod saved;
 mod share;
 pub mod store;
 #[cfg(test)]
@@ -68,6 +72,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::registry::RegistryOptions;
 use crate::registry::cluster::Grant;
+use crate::saved::SavedImages;
 
 pub use crate::registry::download::Progress;
 
@@ -101,6 +106,11 @@ impl Image {
     /// What `status.containerStatuses[].imageID` shows: the first digest reference, else the id.
     pub fn reference(&self) -> &str {
         self.repo_digests.first().map_or(&self.id, |digest| digest)
+    }
+
+    /// Its names with tags, and those with digests.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        self.repo_tags.iter().chain(&self.repo_digests)
     }
 }
 
@@ -156,6 +166,11 @@ pub trait Images: Send + Sync + 'static {
         Box::pin(async move { self.remove(id).await.map(|()| true) })
     }
 
+    /// The way into backups and back. The images of an external runtime have none.
+    fn saved(&self) -> Option<Arc<SavedImages>> {
+        None
+    }
+
     /// Deletes what interrupted pulls of a namespace's pushed images have left. An external runtime collects that itself.
     fn discard_unfinished<'a>(&'a self, _namespace: &'a str) -> BoxFuture<'a, ImageResult<()>> {
         Box::pin(std::future::ready(Ok(())))
@@ -182,13 +197,15 @@ pub struct LocalImages {
     store: Arc<ImageStore>,
     puller: Arc<Puller>,
     collector: Arc<Collector>,
+    saved: Arc<SavedImages>,
 }
 
 impl LocalImages {
     /// What `puller` brings and `collector` removes.
     #[must_use]
     pub fn new(puller: Arc<Puller>, collector: Arc<Collector>) -> Self {
-        Self { store: puller.store().clone(), puller, collector }
+        let store = puller.store().clone();
+        Self { saved: Arc::new(SavedImages::new(store.clone())), store, puller, collector }
     }
 
     /// Removes unused images after a pull has exceeded the namespace's share, so that they do not keep the next attempt out.
@@ -269,6 +286,10 @@ impl Images for LocalImages {
     fn discard<'a>(&'a self, id: &'a str) -> BoxFuture<'a, ImageResult<bool>> {
         let id = id.to_owned();
         Box::pin(blocking(&self.store, move |store| store.discard_pulled(&id)))
+    }
+
+    fn saved(&self) -> Option<Arc<SavedImages>> {
+        Some(self.saved.clone())
     }
 
     fn discard_unfinished<'a>(&'a self, namespace: &'a str) -> BoxFuture<'a, ImageResult<()>> {

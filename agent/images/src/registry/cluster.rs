@@ -97,6 +97,12 @@ impl ClusterRegistry {
         Self::new(api, Arc::new(move || shared.clone()), contact)
     }
 
+    /// A client for the transfers of one image.
+    #[must_use]
+    pub fn transfer_client(&self) -> Client {
+        (self.transfers)()
+    }
+
     /// Requests the current digest of a pushed image, which the server returns only if the pod may use it.
     ///
     /// # Errors
@@ -111,7 +117,7 @@ impl ClusterRegistry {
             () = self.contact.overdue() => None,
         };
         let digest = found.unwrap_or(Err(LookupError::Unavailable(last_failure)))?;
-        let requests = PodRequests::new((self.transfers)(), consumer);
+        let requests = PodRequests::new(self.transfer_client(), consumer);
         Ok(Grant { name: name.clone(), digest, namespace: consumer.namespace.to_owned(), endpoint, requests })
     }
 }
