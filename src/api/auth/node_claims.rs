@@ -3,11 +3,16 @@
 //! runs registers its Node again, and the name is then protected as before. But its certificate no longer proves that it is
 //! wanted: it needs a token to get one of a new CA.
 //!
+//! After a restore, the name of a node that has not reported yet is also open to a [`Proof::Replacement`]. That node may be alive, so
+//! the tokens that all agents have are not enough.
+//!
 //! A Node that was taken over from k3s has no claim yet. Its machine announces the hash on it, with k3s's certificate of that node.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_apimachinery::conditions::find_json;
+use coracle_apimachinery::failover::is_unseen_since_restore;
 use coracle_apimachinery::json::text;
 use coracle_apimachinery::migration::PENDING;
 use coracle_apimachinery::status::Status;
@@ -22,6 +27,8 @@ use crate::bootstrap_token::same;
 pub const PREFIX: &str = "/coracle/nodes/";
 /// An annotation of a Node that still runs k3s, with the [`hash`] of the only secret that may claim its name.
 pub const RESERVED_FOR: &str = "migration.coracle.io/node-secret-hash";
+/// The group of a bootstrap token that is a [`Proof::Replacement`].
+pub const REPLACEMENT_GROUP: &str = "system:bootstrappers:coracle:replacements";
 /// So long a machine that was let in may take to register its Node; until then nobody else gets the name.
 const GRACE: Duration = Duration::from_secs(300);
 /// Bounds on the length of a secret, in bytes.
@@ -49,6 +56,8 @@ struct Claim {
 pub enum Proof {
     /// It has a valid token, or is a server.
     Token,
+    /// It has the server token, or one of the [`REPLACEMENT_GROUP`].
+    Replacement,
     /// It has a certificate of that node.
     Certificate,
     /// It has only the secret with which it joined, and has passed [`check_rejoin`].
@@ -110,6 +119,14 @@ fn is_reserved(store: &Store, name: &str, secret: &str) -> Result<bool, Status> 
     let node = Objects::new(store.clone()).get::<serde_json::Value>("", "nodes", "", name).map_err(Status::internal)?;
     let annotations = &node.unwrap_or_default()["metadata"]["annotations"];
     Ok(annotations[PENDING].is_string() && !same(text(annotations, RESERVED_FOR), &hash(secret)))
+}
+
+/// The revision of the Node, if it has not reported since a restore.
+fn unseen_revision(store: &Store, name: &str) -> Result<Option<u64>, Status> {
+    let Some(row) = store.get(&node_key(name)).map_err(Status::internal)? else { return Ok(None) };
+    let node: serde_json::Value = serde_json::from_slice(&row.value).unwrap_or_default();
+    let reason = find_json(&node, "Ready").and_then(|ready| ready["reason"].as_str());
+    Ok(is_unseen_since_restore(reason).then_some(row.mod_revision))
 }
 
 fn exists(store: &Store, key: &[u8]) -> Result<bool, Status> {
@@ -242,7 +259,7 @@ pub async fn claim(node: &coracle_raft::Node, name: &str, secret: &str, proof: P
     if proof == Proof::Certificate && !is_admitted && stored.as_ref().is_some_and(|claim| claim.tracked) {
         return Err(forbidden(deleted_message(name)));
     }
-    if proof == Proof::Token && stored.is_none() && is_reserved(store, name, secret)? {
+    if matches!(proof, Proof::Token | Proof::Replacement) && stored.is_none() && is_reserved(store, name, secret)? {
         return Err(forbidden(format!(
             "the node name {name:?} belongs to a machine that still runs k3s: move it with `coracle migrate --join`, \
              or delete that node (kubectl delete node {name}) if the machine is gone"
@@ -253,12 +270,18 @@ pub async fn claim(node: &coracle_raft::Node, name: &str, secret: &str, proof: P
         (false, true) => Registration::Awaited,
         (false, false) => Registration::Deleted,
     };
+    let unseen = unseen_revision(store, name)?;
     let taken = || {
+        let replacement = match unseen {
+            Some(_) => "; to replace it after the restore, join with the command that `coracle recover` prints",
+            None => "",
+        };
         forbidden(format!(
             "the node name {name:?} belongs to another machine: choose another --node-name, or delete that node \
-             (kubectl delete node {name}) if the machine is gone"
+             (kubectl delete node {name}) if the machine is gone{replacement}"
         ))
     };
+    let replaced = unseen.filter(|_| proof == Proof::Replacement);
     let mut txn = admission(
         name,
         &Claim { secret: hash(secret), at: now, tracked: true, ..Claim::default() },
@@ -266,7 +289,10 @@ pub async fn claim(node: &coracle_raft::Node, name: &str, secret: &str, proof: P
     )?;
     match judge(stored.as_ref(), registration, secret, now) {
         Verdict::Known if is_admitted => return Ok(()),
-        Verdict::Taken if proof != Proof::Restore => return Err(taken()),
+        Verdict::Taken if proof != Proof::Restore => {
+            // The previous owner may be reporting just now.
+            txn.compare.push(Compare::ModRevision { key: node_key(name), equals: replaced.ok_or_else(taken)? });
+        }
         // The previous owner may be registering again just now.
         Verdict::New if stored.is_some() => txn.compare.push(Compare::ModRevision { key: node_key(name), equals: 0 }),
         _ => {}
@@ -275,6 +301,8 @@ pub async fn claim(node: &coracle_raft::Node, name: &str, secret: &str, proof: P
     // Another request was faster with this very name.
     if succeeded || secret_hash(store, name)?.is_some_and(|now| same(&now, &hash(secret))) {
         Ok(())
+    } else if replaced.is_some() {
+        Err(Status::unavailable("the node was changed concurrently; retry"))
     } else {
         Err(taken())
     }
@@ -340,6 +368,26 @@ mod tests {
             let then = vec![Op::Put { key: node_key("a1"), value, lease: 0 }];
             node.txn(Txn { then, ..Txn::default() }).await.unwrap();
             assert_eq!(claim(&node, "a1", SECRET, Proof::Token).await.map_err(|refusal| refusal.code()), expected);
+        }
+        node.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn only_a_replacement_gets_the_name_of_a_node_and_only_until_that_reports_after_a_restore() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = coracle_raft::Node::start(coracle_raft::Options::new(dir.path())).await.unwrap();
+        claim(&node, "a1", "the first machine's", Proof::Token).await.unwrap();
+        for (reason, proof, expected) in [
+            ("KubeletReady", Proof::Replacement, Err(403)),
+            ("NodeStatusUnknown", Proof::Replacement, Err(403)),
+            ("NotSeenSinceRestore", Proof::Token, Err(403)),
+            ("NotSeenSinceRestore", Proof::Replacement, Ok(())),
+        ] {
+            let object = serde_json::json!({"status": {"conditions": [{"type": "Ready", "reason": reason}]}});
+            let then = vec![Op::Put { key: node_key("a1"), value: object.to_string().into(), lease: 0 }];
+            node.txn(Txn { then, ..Txn::default() }).await.unwrap();
+            let claimed = claim(&node, "a1", "another machine's", proof).await;
+            assert_eq!(claimed.map_err(|refusal| refusal.code()), expected, "{reason} {proof:?}");
         }
         node.shutdown().await;
     }

@@ -25,6 +25,10 @@ pub const PEERS_PATH: &str = "/coracle/peers";
 
 /// The reason of the condition `Ready` of a node that was ready until the only server was cut off. It may still be serving.
 pub const SERVER_ISOLATED: &str = "ServerIsolated";
+/// The same of a node that was ready in a restored snapshot, and still has time to report. It may be serving too.
+pub const CLUSTER_RESTORED: &str = "ClusterRestored";
+/// The same of any other node that has not reported since a restore.
+pub const NOT_SEEN_SINCE_RESTORE: &str = "NotSeenSinceRestore";
 
 /// On a pod, with the value `true`: it moves behind a fence.
 pub const FENCE: &str = "coracle.io/fence";
@@ -121,7 +125,12 @@ impl FencedPods {
 
 /// Whether a node with this condition `Ready` is listed among the addresses of load balancers and routes.
 pub fn is_presumed_serving(status: &str, reason: Option<&str>) -> bool {
-    status == "True" || (status == "Unknown" && reason == Some(SERVER_ISOLATED))
+    status == "True" || (status == "Unknown" && matches!(reason, Some(SERVER_ISOLATED | CLUSTER_RESTORED)))
+}
+
+/// Whether a node whose condition `Ready` has this reason has not reported since a restore.
+pub fn is_unseen_since_restore(reason: Option<&str>) -> bool {
+    matches!(reason, Some(CLUSTER_RESTORED | NOT_SEEN_SINCE_RESTORE))
 }
 
 /// Whether a pod requests a fence, and has a controller that would replace it on another node.

@@ -1,6 +1,6 @@
 //! Nodes that are down or short of resources, and what they report of themselves.
 
-use coracle_apimachinery::failover::SERVER_ISOLATED;
+use coracle_apimachinery::failover::{SERVER_ISOLATED, is_unseen_since_restore};
 use coracle_common::findings::{self, Code, Finding};
 
 use super::{SETTLED, detail, list};
@@ -71,6 +71,12 @@ fn unreachable(node: &Node) -> Fault<'_> {
         (
             "the only server lost contact with all other machines, so failover is suspended and the node keeps its pods",
             "check the server's network first, then that machine; if it is permanently gone, release its pods",
+        )
+    } else if ready.is_some_and(|one| is_unseen_since_restore(Some(&*one.reason))) {
+        (
+            "it has not reported since the cluster was restored",
+            "start that machine; if the servers have new addresses, run `coracle member locate ADDRESS` on it; if it was \
+             reinstalled, join it under its old name with the server token; if it is permanently gone",
         )
     } else {
         (

@@ -11,7 +11,7 @@ use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{LEASES, NODES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Subscription};
 use coracle_apimachinery::error_chain::explain;
-use coracle_apimachinery::failover::{LEASE_NAMESPACE, SERVER_ISOLATED};
+use coracle_apimachinery::failover::{CLUSTER_RESTORED, LEASE_NAMESPACE, NOT_SEEN_SINCE_RESTORE, SERVER_ISOLATED};
 use coracle_apimachinery::migration::PENDING;
 use coracle_apimachinery::taint::{NOT_READY, UNREACHABLE, UNSCHEDULABLE};
 use coracle_apimachinery::{conditions, metered};
@@ -168,6 +168,11 @@ pub(crate) fn is_out_of_sight(node: &Node) -> bool {
     condition(node, "Ready").is_some_and(|ready| ready.reason.as_deref() == Some(SERVER_ISOLATED))
 }
 
+/// Whether only a restore has made it Unknown, and its grace period has not ended.
+fn is_awaited(node: &Node) -> bool {
+    condition(node, "Ready").is_some_and(|ready| ready.reason.as_deref() == Some(CLUSTER_RESTORED))
+}
+
 /// The conditions of a node that fell silent; `None` when they say so already. `is_reliable` is as [`Vantage::is_reliable`].
 pub fn silent_conditions(node: &Node, is_reliable: bool, now: Timestamp) -> Option<Vec<NodeCondition>> {
     let mut conditions = node.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
@@ -197,6 +202,10 @@ pub fn silent_conditions(node: &Node, is_reliable: bool, now: Timestamp) -> Opti
             Some(condition) if is_reliable && condition.reason.as_deref() == Some(SERVER_ISOLATED) => {
                 changed = true;
                 condition.reason = Some(STATUS_UNKNOWN.to_owned());
+            }
+            Some(condition) if condition.reason.as_deref() == Some(CLUSTER_RESTORED) => {
+                changed = true;
+                condition.reason = Some(NOT_SEEN_SINCE_RESTORE.to_owned());
             }
             Some(_) => {}
         }
@@ -305,7 +314,7 @@ impl NodeLifecycle {
             object = marked;
         }
         let ready = condition(&node, "Ready").map(|ready| ready.status.clone());
-        let lacks_evidence = !self.vantage.is_reliable() || is_out_of_sight(&node);
+        let lacks_evidence = !self.vantage.is_reliable() || is_out_of_sight(&node) || is_awaited(&node);
         let is_excused = is_pending(&node) || (ready.as_deref() == Some("Unknown") && lacks_evidence);
         // No pod may keep the node from its taints.
         let mut marked = Ok(());
@@ -497,6 +506,16 @@ mod tests {
             }
             assert_eq!(is_out_of_sight(&node), expected, "{ready} {reliabilities:?}");
         }
+    }
+
+    #[test]
+    fn a_node_stays_unseen_when_its_grace_period_after_a_restore_ends() {
+        let mut node = node("Unknown", json!({}));
+        node.status.as_mut().unwrap().conditions.as_mut().unwrap()[0].reason = Some(CLUSTER_RESTORED.to_owned());
+        assert!(is_awaited(&node));
+        node.status.as_mut().unwrap().conditions = silent_conditions(&node, false, NOW);
+        assert_eq!(condition(&node, "Ready").unwrap().reason.as_deref(), Some(NOT_SEEN_SINCE_RESTORE));
+        assert_eq!(silent_conditions(&node, true, NOW), None);
     }
 
     #[tokio::test(start_paused = true)]

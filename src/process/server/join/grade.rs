@@ -4,6 +4,7 @@
 use coracle_apimachinery::status::Status;
 use coracle_auth::bootstrap_token::{BootstrapTokens, Verdict, same};
 use coracle_auth::expiring_secret;
+use coracle_auth::node_claims::{Proof, REPLACEMENT_GROUP};
 use coracle_auth::pki::ClusterKeys;
 use coracle_common::join::Login;
 use coracle_common::join::token::{AGENT_USER, SERVER_USER};
@@ -18,6 +19,8 @@ pub enum TokenRole {
     Agent,
     /// Agents, for a time.
     Bootstrap,
+    /// The same, also in place of nodes that have not reported since a restore.
+    Replacement,
     /// The node of this name, which has joined before.
     Node(String),
 }
@@ -60,6 +63,9 @@ impl TokenRole {
                 }
             },
             Login::Bootstrap(token) => match bootstrap.verdict(token, now).map_err(Status::internal)? {
+                Verdict::Good(user) if user.groups.iter().any(|group| group == REPLACEMENT_GROUP) => {
+                    Ok(TokenRole::Replacement)
+                }
                 Verdict::Good(_) => Ok(TokenRole::Bootstrap),
                 Verdict::Expired(at) => Err(refused(format!("the bootstrap token expired at {at}"))),
                 Verdict::Unknown => Err(refused("the bootstrap token is not known to this cluster".to_owned())),
@@ -89,6 +95,15 @@ pub fn refused(why: String) -> Status {
 }
 
 impl TokenRole {
+    /// Why its holder may claim the name of a node.
+    pub fn proof(&self) -> Proof {
+        match self {
+            TokenRole::Server | TokenRole::Replacement => Proof::Replacement,
+            TokenRole::Agent | TokenRole::Bootstrap => Proof::Token,
+            TokenRole::Node(_) => Proof::Certificate,
+        }
+    }
+
     /// Whether a server may join.
     ///
     /// # Errors
@@ -97,7 +112,9 @@ impl TokenRole {
         let kind = match self {
             TokenRole::Server => return Ok(()),
             TokenRole::Agent => "this is an agent token, which is valid for agents only",
-            TokenRole::Bootstrap => "this is a bootstrap token, which is valid for agents only",
+            TokenRole::Bootstrap | TokenRole::Replacement => {
+                "this is a bootstrap token, which is valid for agents only"
+            }
             TokenRole::Node(_) => "this is the certificate of a node",
         };
         let why =

@@ -137,8 +137,7 @@ impl JoinHandler {
                     let why = "nodeName: the certificate belongs to another node";
                     return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", why));
                 }
-                let proof = if matches!(grade, TokenRole::Node(_)) { Proof::Certificate } else { Proof::Token };
-                serde_json::to_vec(&self.agent(request, proof).await?)
+                serde_json::to_vec(&self.agent(request, grade.proof()).await?)
             }
             _ => {
                 return Err(Status::new(
@@ -249,7 +248,7 @@ impl JoinHandler {
             self.check_distinct(&peer)?;
         }
         if let Some(secret) = &request.node_secret {
-            self.admit_node(&self.newest_keys().await?, &peer.name, secret, Proof::Token).await?;
+            self.admit_node(&self.newest_keys().await?, &peer.name, secret, Proof::Replacement).await?;
         }
         self.cluster.admit(peer.clone(), may_share_address).await?;
         // A leader behind NAT can reach the new server only there.
@@ -326,7 +325,7 @@ impl JoinHandler {
         let claim_revision = || node.store().get(key.as_bytes()).ok().flatten().map(|row| row.mod_revision);
         let before = claim_revision();
         revocation::admit_node(&self.cluster, keys, name, secret, proof).await?;
-        if proof == Proof::Token && claim_revision() != before {
+        if matches!(proof, Proof::Token | Proof::Replacement) && claim_revision() != before {
             client_writes::note_accepted(node);
         }
         Ok(())

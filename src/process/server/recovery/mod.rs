@@ -7,6 +7,7 @@
 //! | [`verify`] | proves that a snapshot and its key open |
 //! | [`memo`] | what a recovery needs when the store is stopped or damaged |
 //! | `order` | the record of the last restore or reset, and which of two prevails |
+//! | `unseen` | what a snapshot says of nodes and pods stops counting as their state |
 //! | [`survey`] | requests to the servers of before |
 //! | `rivals` | merges servers that were restored or reset separately |
 //! | `stragglers` | recalls and reports the servers that have not followed |
@@ -29,4 +30,5 @@ pub(crate) mod reinstalled;
 pub(crate) mod rivals;
 mod stragglers;
 pub mod survey;
+mod unseen;
 pub mod verify;

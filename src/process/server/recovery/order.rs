@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::memo::{Memo, Pending};
 use super::moment::Moment;
-use super::{client_writes, dispute, drill};
+use super::{client_writes, dispute, drill, unseen};
 use crate::cluster::{Cluster, Member, REMOVED, remembered};
 use crate::settings;
 
@@ -185,6 +185,9 @@ pub(crate) async fn publish(cluster: &Cluster, data_dir: &Path) -> anyhow::Resul
     let Memo { pending: Some(pending), removed, .. } = Memo::read(data_dir) else { return Ok(()) };
     let node = &cluster.node;
     if pending.replaced != node.cluster() && node.is_leader() {
+        if pending.order.snapshot.is_some() {
+            unseen::mark(node, pending.order.is_new_machine).await.context("mark the restored nodes as unknown")?;
+        }
         let server = Some(Member::new(node.id(), &cluster.name, &cluster.address.to_string()));
         let mut order =
             Order { incarnation: node.cluster(), server, revision: node.store().revision(), ..pending.order };
