@@ -1,6 +1,7 @@
 //! Makes sure that a container has its image: whose credentials it may be pulled with, events, delays after failures.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -8,10 +9,13 @@ use coracle_apimachinery::budget;
 use coracle_common::cluster_images::is_in_domain;
 use coracle_common::pod::containers;
 use coracle_common::pull_failure::{AS_PUSHED, EVENT_PREFIX};
+use coracle_common::routes;
 use coracle_host::events::EventType;
 use coracle_image_format::reference::{is_digest, is_identifier};
+use coracle_image_format::saved::{ImageRequest, Offer, full_name};
 use coracle_image_format::{ImageError, ImageResult, Reference, format_size};
 use coracle_images::registry::Keyring;
+use coracle_images::saved::SavedImages;
 use coracle_images::{Image, Progress, PullCredentials, PullPolicy, SecretRef};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
@@ -26,6 +30,8 @@ pub const IMAGE_REF: &str = "coracle.dev/image-ref";
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Failed lookups of a pushed image before the delay begins to grow. They are cheap, and a push often follows `kubectl apply`.
 const QUICK_LOOKUPS: u32 = 60;
+/// It is longer than a server waits for the destination of its backups.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Failed pulls of one pod.
 #[derive(Default)]
@@ -158,15 +164,61 @@ impl Attempt<'_> {
             Err(AttemptError::Lookup(ImageError::Pull { why, .. })) => format!("{AS_PUSHED}{why}"),
             _ => String::new(),
         };
-        resolved?;
         self.check_backoff()?;
-        let progress = Progress::default();
-        let pull = context.images.pull(containers::namespace(pod), self.reference, credentials, &progress);
-        match self.pull(pull, &progress).await {
+        let pull = async {
+            resolved?;
+            let progress = Progress::default();
+            let pull = context.images.pull(containers::namespace(pod), self.reference, credentials, &progress);
+            self.pull(pull, &progress).await
+        };
+        match Box::pin(self.pull_or_restore(Box::pin(pull))).await {
             Ok(image) => Ok(PodImage::not_pushed(image)),
             Err(ImageError::Pull { image, why }) => Err(ImageError::Pull { image, why: why + &in_cluster }.into()),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Tries the registry and the backup, in the order that the server's offer gives.
+    async fn pull_or_restore(&self, pull: BoxFuture<'_, ImageResult<Image>>) -> ImageResult<Image> {
+        let Some((saved, request, offer)) = self.offer().await else { return pull.await };
+        let restore: BoxFuture<'_, ImageResult<Image>> = Box::pin(async {
+            let reference = self.reference;
+            self.event(EventType::Normal, "Pulling", format!("Restoring image {reference:?} from the backup"));
+            let client = self.need.context.cluster_registry.transfer_client();
+            // Its cost depends on the size of the image.
+            let image = budget::unmetered(Box::pin(saved.restore(client, request, offer.image))).await?;
+            self.event(EventType::Normal, "Pulled", format!("Restored image {reference:?} from the backup"));
+            Ok(image)
+        });
+        let attempts = if offer.is_last_resort { [pull, restore] } else { [restore, pull] };
+        let mut causes = Vec::new();
+        for attempt in attempts {
+            match attempt.await {
+                Ok(image) => return Ok(image),
+                Err(ImageError::Pull { why, .. }) => causes.push(why),
+                Err(error) => causes.push(error.to_string()),
+            }
+        }
+        Err(ImageError::Pull { image: self.reference.to_owned(), why: causes.join("; ") })
+    }
+
+    /// The copy of an imported image that the backup has for this node. A server of an earlier release offers none.
+    async fn offer(&self) -> Option<(Arc<SavedImages>, ImageRequest, Offer)> {
+        let Need { context, pod, policy, .. } = self.need;
+        if policy == PullPolicy::Always || context.config.contact.is_alone() {
+            return None;
+        }
+        let saved = context.images.saved()?;
+        let request = ImageRequest {
+            store: saved.identity(),
+            name: full_name(self.reference)?,
+            namespace: containers::namespace(pod).to_owned(),
+            pod: containers::name(pod).to_owned(),
+            layer: None,
+        };
+        let response = context.api.create::<_, Option<Offer>>(routes::KUBELET_SAVED_IMAGE.path, &request);
+        let offer = tokio::time::timeout(OFFER_TIMEOUT, response).await.ok()?.ok()??;
+        Some((saved, request, offer))
     }
 
     /// The pushed image that an ID or the digest of a loopback registry stands for. Neither can shadow another image.
