@@ -3,7 +3,7 @@
 //! # Layout
 //! | module | content |
 //! | --- | --- |
-//! | `watch` | one task for each watched collection or object |
+//! | `watch` | one task for each watched collection, and for each object that is being read |
 //! | `queue` | bounds the bytes on their way from those tasks |
 //! | `settings` | the switches and the HelmChartConfig of Traefik, as one object |
 //! | `source` | [`Source`]: the objects that routes are compiled from, kept current |

@@ -1,6 +1,6 @@
 //! The bounds on what a source holds of Secrets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +24,12 @@ const LARGE: usize = 340_000;
 struct State {
     objects: BTreeMap<String, Value>,
     events: BTreeMap<String, Value>,
+    /// The paths that have been watched.
+    watched: BTreeSet<String>,
+    /// Whether the next watch of Secrets cannot resume.
+    is_history_lost: bool,
+    /// How long a list takes after it has read its object, beyond [`LATENCY`].
+    delay: Duration,
     lists: usize,
     listing: usize,
     listing_max: usize,
@@ -62,21 +68,43 @@ impl Api {
     async fn respond(&self, uri: String) -> Value {
         let selected = uri.split_once("metadata.name%3D").and_then(|(_, rest)| rest.split('&').next());
         let name = if uri.contains("/ingresses?") { "web" } else { selected.unwrap_or_default() };
-        while uri.contains("watch=true") {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            if let Some(event) = self.0.lock().events.remove(name) {
-                return event;
-            }
+        if let Some((path, _)) = uri.split_once('?').filter(|(_, query)| query.contains("watch=true")) {
+            return self.event(path, uri.contains("sendInitialEvents=false")).await;
         }
         let count = usize::from(uri.contains("/shop/secrets"));
         self.0.lock().listing += count;
-        tokio::time::sleep(LATENCY).await;
+        let object = self.0.lock().objects.get(name).cloned();
+        let delay = self.0.lock().delay;
+        tokio::time::sleep(LATENCY + delay).await;
         let mut state = self.0.lock();
         state.listing_max = state.listing_max.max(state.listing);
         state.listing -= count;
         state.lists += count;
-        state.events.remove(name);
-        json!({"metadata": {"resourceVersion": "1"}, "items": Vec::from_iter(state.objects.get(name))})
+        if name == "web" {
+            state.events.remove(name);
+        }
+        json!({"metadata": {"resourceVersion": "1"}, "items": Vec::from_iter(object)})
+    }
+
+    /// The one line of a watch.
+    async fn event(&self, path: &str, begins_now: bool) -> Value {
+        self.0.lock().watched.insert(path.to_owned());
+        let is_watched = |name: &String| path.ends_with(if name == "web" { "/ingresses" } else { "/v1/secrets" });
+        if begins_now {
+            self.0.lock().events.retain(|name, _| !is_watched(name));
+            return json!({"type": "BOOKMARK", "object": {"metadata": {"resourceVersion": "1"}}});
+        }
+        loop {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let mut state = self.0.lock();
+            if path == "/api/v1/secrets" && std::mem::take(&mut state.is_history_lost) {
+                return json!({"type": "ERROR", "object": {"kind": "Status", "code": 410, "reason": "Expired"}});
+            }
+            let name = state.events.keys().find(|name| is_watched(name)).cloned();
+            if let Some(event) = name.and_then(|name| state.events.remove(&name)) {
+                return event;
+            }
+        }
     }
 
     async fn source(&self) -> Source {
@@ -144,17 +172,44 @@ async fn a_thousand_long_chains_are_listed_in_turns_and_all_arrive_with_their_ro
     let source = api.source().await;
     assert_eq!(source.objects().names(Kind::Secret).count(), 1000);
     assert_eq!(omitted(&source), [""; 0]);
-    assert_eq!(api.0.lock().listing_max, TURNS);
+    let state = api.0.lock();
+    assert_eq!(state.listing_max, TURNS);
+    assert_eq!(state.lists, 1000);
+    assert_eq!(Vec::from_iter(state.watched.iter().filter(|path| path.ends_with("/secrets"))), ["/api/v1/secrets"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn changes_that_find_no_room_in_the_queue_are_read_again() {
+async fn only_the_secrets_that_routes_name_are_read_after_a_change() {
     let api = Api::with_certificates(15, 4);
     let mut source = api.source().await;
-    (0..15).for_each(|number| api.certificate(number, 1_100_000));
-    tokio::time::sleep(Duration::from_secs(60)).await;
-    assert_eq!(api.0.lock().lists, 15 + TURNS);
+    (0..20).for_each(|number| api.certificate(number, 1_100_000));
     settle(&mut source).await;
+    assert_eq!(api.0.lock().lists, 2 * 15);
     assert_eq!(omitted(&source).len(), 15);
     assert!(secret(&source, 0).to_string().len() < 500);
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_that_the_watch_has_missed_are_found() {
+    let api = Api::with_certificates(2, 4);
+    let mut source = api.source().await;
+    api.certificate(0, 8);
+    api.0.lock().objects.remove("s1");
+    api.0.lock().is_history_lost = true;
+    settle(&mut source).await;
+    assert_eq!(secret(&source, 0)["data"], json!({"tls.crt": "AAAAAAAA"}));
+    assert_eq!(source.objects().names(Kind::Secret).count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_during_a_read_is_followed_by_another_read() {
+    let api = Api::with_certificates(1, 4);
+    let mut source = api.source().await;
+    api.0.lock().delay = Duration::from_secs(3);
+    for bytes in [8, 12] {
+        api.certificate(0, bytes);
+        _ = tokio::time::timeout(Duration::from_millis(1500), source.changed()).await;
+    }
+    settle(&mut source).await;
+    assert_eq!(secret(&source, 0)["data"]["tls.crt"], "A".repeat(12));
 }

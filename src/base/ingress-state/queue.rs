@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use coracle_apimachinery::client::watch::Event;
+use coracle_routes::table::Name;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
 
 use crate::watch::Subject;
@@ -19,6 +20,8 @@ const COMMON_TURNS: usize = 32;
 /// What a task sends.
 pub(crate) enum Update {
     Event(Event),
+    /// This Secret or ConfigMap has been created, changed or deleted.
+    Changed(Name),
     /// The API has no readable version of the kind.
     NotServed,
     /// The first list has not ended in time.
@@ -116,16 +119,6 @@ impl Sender {
     /// Waits for room. Returns false if the reader is gone.
     pub(crate) async fn send(&self, update: Update) -> bool {
         let Ok(room) = self.room.clone().acquire_many_owned(update.size()).await else { return false };
-        self.enqueue(update, room).await
-    }
-
-    /// As [`Self::send`], but also returns false instead of waiting for room for its bytes.
-    pub(crate) async fn offer(&self, update: Update) -> bool {
-        let Ok(room) = self.room.clone().try_acquire_many_owned(update.size()) else { return false };
-        self.enqueue(update, room).await
-    }
-
-    async fn enqueue(&self, update: Update, room: OwnedSemaphorePermit) -> bool {
         self.channel
             .send(Message { subject: self.subject.clone(), number: self.number, update, _room: room })
             .await

@@ -8,7 +8,7 @@ use coracle_apimachinery::load_balancer::METALLB_DEFINITION;
 use coracle_apimachinery::{budget, json, names};
 use coracle_common::ingress::NAMESPACE;
 use coracle_routes::table::{Name, Origin};
-use coracle_routes::{Difference, Excerpts, Kind, Objects, References};
+use coracle_routes::{Difference, Excerpts, Kind, Objects, Packed, References};
 use coracle_tasks::Task;
 use serde_json::Value;
 use tokio_util::task::AbortOnDropHandle;
@@ -35,7 +35,10 @@ struct Watch {
     progress: Progress,
     /// What the list in progress has not shown yet.
     unseen: BTreeSet<Name>,
-    _task: AbortOnDropHandle<()>,
+    /// A single object has a task only while it is being read.
+    task: Option<AbortOnDropHandle<()>>,
+    /// Whether a task must begin. A read is never interrupted by a change, so that frequent changes cannot starve it.
+    is_due: bool,
 }
 
 /// What has changed since the last batch.
@@ -59,7 +62,7 @@ pub struct Source {
     /// The names of the CustomResourceDefinitions that define routing kinds or monitors, and MetalLB's.
     definitions: BTreeSet<Name>,
     /// All Services as JSON.
-    services: BTreeMap<Name, Box<[u8]>>,
+    services: BTreeMap<Name, Packed>,
     references: References,
     excerpts: Excerpts,
     settings: Settings,
@@ -245,6 +248,10 @@ impl Source {
             }
             self.batch.touched.insert(origin);
         }
+        for kind in [Kind::Secret, Kind::ConfigMap] {
+            let is_wanted = self.singles(kind).next().is_some();
+            self.want(Subject::Changes(kind), is_wanted);
+        }
         self.want(Subject::Definitions, true);
         for resource in monitors::WATCHED {
             let is_wanted = self.substitutes.is_some() && self.definitions.contains(&monitors::definition(resource));
@@ -288,14 +295,42 @@ impl Source {
 
     fn start(&mut self, subject: Subject) {
         self.listing.insert(subject.clone());
+        let watch = Watch { number: 0, progress: Progress::Listing, unseen: BTreeSet::new(), task: None, is_due: true };
+        self.watches.insert(subject.clone(), watch);
+        if let Subject::One(kind, _) = &subject {
+            self.want(Subject::Changes(*kind), true);
+            // All objects are read when that watch has begun.
+            if self.listing.contains(&Subject::Changes(*kind)) {
+                return;
+            }
+        }
+        self.spawn_if_due(&subject);
+    }
+
+    fn spawn_if_due(&mut self, subject: &Subject) {
+        let Some(watch) = self.watches.get_mut(subject).filter(|it| it.is_due && it.task.is_none()) else { return };
         self.started += 1;
         let arguments = (self.client.clone(), self.queue.sender(subject.clone(), self.started), self.is_first_load);
         let task = Task::IngressWatch
             .owned()
             .run(arguments, |(client, sender, is_first_load)| watch::run(client, sender, is_first_load));
-        let _task = AbortOnDropHandle::new(coracle_tasks::spawn(task));
-        let watch = Watch { number: self.started, progress: Progress::Listing, unseen: BTreeSet::new(), _task };
-        self.watches.insert(subject, watch);
+        watch.task = Some(AbortOnDropHandle::new(coracle_tasks::spawn(task)));
+        watch.number = self.started;
+        watch.is_due = false;
+    }
+
+    /// Reads a Secret or ConfigMap again if routes name it. Its previous state applies meanwhile.
+    fn refresh(&mut self, subject: &Subject) {
+        if let Some(watch) = self.watches.get_mut(subject) {
+            watch.is_due = true;
+            self.spawn_if_due(subject);
+        }
+    }
+
+    /// The Secrets or ConfigMaps that routes name.
+    fn singles(&self, kind: Kind) -> impl Iterator<Item = &Subject> {
+        let from = self.watches.range(Subject::One(kind, Name::default())..).map(|(subject, _)| subject);
+        from.take_while(move |subject| matches!(subject, Subject::One(other, _) if *other == kind))
     }
 
     /// The objects that are held for a subject.
@@ -310,6 +345,7 @@ impl Source {
             Subject::All(Kind::Service) => self.services.keys().cloned().collect(),
             Subject::All(kind) => self.objects.names(*kind).cloned().collect(),
             Subject::One(_, name) => BTreeSet::from([name.clone()]),
+            Subject::Changes(_) => BTreeSet::new(),
         }
     }
 
@@ -318,8 +354,14 @@ impl Source {
         let held = if is_list { self.names(&subject) } else { BTreeSet::new() };
         let Some(watch) = self.watches.get_mut(&subject).filter(|watch| watch.number == number) else { return };
         let before = watch.progress;
-        let mut changes = Vec::new();
+        let is_synced = matches!(update, Update::Event(Event::Synced));
+        let (mut changes, mut outdated) = (Vec::new(), Vec::new());
         match update {
+            Update::Changed(name) => {
+                if let Subject::Changes(kind) = &subject {
+                    outdated.push(Subject::One(*kind, name));
+                }
+            }
             Update::Overdue if before == Progress::Listing => watch.progress = Progress::Overdue,
             Update::Overdue => {}
             Update::NotServed => {
@@ -340,7 +382,11 @@ impl Source {
                 changes.push((Name { namespace: object.namespace, name: object.name }, None));
             }
         }
-        if watch.progress != before {
+        if is_synced && matches!(subject, Subject::One(..)) {
+            watch.task = None;
+        }
+        let has_progressed = watch.progress != before;
+        if has_progressed {
             self.is_changed = true;
             self.listing.remove(&subject);
             if let Subject::One(kind, name) = &subject {
@@ -348,6 +394,12 @@ impl Source {
             }
         }
         changes.into_iter().for_each(|(name, json)| self.set(&subject, name, json.as_deref()));
+        match &subject {
+            Subject::Changes(kind) if is_synced || has_progressed => outdated.extend(self.singles(*kind).cloned()),
+            Subject::One(..) => self.spawn_if_due(&subject),
+            _ => {}
+        }
+        outdated.iter().for_each(|single| self.refresh(single));
     }
 
     fn set(&mut self, subject: &Subject, name: Name, json: Option<&[u8]>) {
@@ -361,7 +413,7 @@ impl Source {
                 (self.is_stale, self.is_changed) = (true, true);
                 return self.settings.set(input, name, json);
             }
-            Subject::All(kind) | Subject::One(kind, _) => *kind,
+            Subject::All(kind) | Subject::Changes(kind) | Subject::One(kind, _) => *kind,
         };
         let mut object = json.and_then(|json| json::from_slice::<Value>(json).ok());
         if let Some(metadata) = object.as_mut().and_then(|object| object.get_mut("metadata")?.as_object_mut()) {
@@ -369,7 +421,7 @@ impl Source {
         }
         if kind == Kind::Service {
             match object {
-                Some(object) => self.services.insert(name.clone(), object.to_string().into_bytes().into()),
+                Some(object) => self.services.insert(name.clone(), object.to_string().into()),
                 None => self.services.remove(&name),
             };
             self.show_service(&name);
@@ -404,7 +456,7 @@ impl Source {
     fn show_service(&mut self, name: &Name) {
         let origin = Origin { kind: Kind::Service, name: name.clone() };
         let is_needed = name.namespace == NAMESPACE || self.references.contains(&origin);
-        let object = self.services.get(name).filter(|_| is_needed).and_then(|json| json::from_slice(json).ok());
+        let object = self.services.get(name).filter(|_| is_needed).and_then(|json| json::from_slice(&json.text()).ok());
         self.replace(origin, object);
     }
 

@@ -1,4 +1,7 @@
-//! One task for each watched collection or object.
+//! One task for each watched collection, and for each object that is being read.
+//!
+//! Routes name thousands of Secrets, and a watch takes more memory than a certificate. One watch of the metadata of all Secrets
+//! therefore reports which have changed, and those that routes name are read again.
 
 use std::time::Duration;
 
@@ -7,8 +10,9 @@ use coracle_apimachinery::client::watch::{Event, Target, Watcher};
 use coracle_apimachinery::client::{Backoff, Client};
 use coracle_routes::Kind;
 use coracle_routes::table::Name;
+use tokio::sync::SemaphorePermit;
 
-use crate::queue::{Sender, Turns, Update};
+use crate::queue::{Sender, Update};
 use crate::settings::Input;
 
 /// After this time a custom resource or a Secret that cannot be listed no longer delays the other objects.
@@ -25,7 +29,9 @@ pub(crate) enum Subject {
     /// The metadata of all CustomResourceDefinitions.
     Definitions,
     All(Kind),
-    /// A Secret or ConfigMap.
+    /// The changes of all Secrets or ConfigMaps. They are never listed, so one that cannot be decrypted affects no other.
+    Changes(Kind),
+    /// A Secret or ConfigMap. Its task ends after one list.
     One(Kind, Name),
     /// Only the record can be overdue: without the others, routes could be served without their protection.
     Setting(Input),
@@ -38,29 +44,30 @@ pub(crate) fn is_custom(kind: Kind) -> bool {
     !matches!(kind.names().0, "" | "networking.k8s.io")
 }
 
-/// Sends updates until the receiver is gone.
+/// Sends updates until the receiver is gone. Thousands of these wait for a turn at once, so their large parts are boxed.
 pub(crate) async fn run(client: Client, sender: Sender, is_first_load: bool) {
     let subject = &sender.subject;
     let events = async {
-        let Some(target) = target(&client, subject).await else {
+        let Some(target) = Box::pin(target(&client, subject)).await else {
             sender.send(Update::NotServed).await;
             return;
         };
-        let mut watcher = Watcher::new(client.clone(), target.clone());
-        let Some(turns) = &sender.turns else {
-            while sender.send(Update::Event(watcher.next().await)).await {}
-            return;
-        };
-        while list_in_turn(&mut watcher, turns, &sender).await {
-            follow_while_room(&mut watcher, &sender).await;
-            watcher = Watcher::new(client.clone(), target.clone());
+        match (subject, &sender.turns) {
+            (_, Some(turns)) => {
+                let turn = turns.acquire().await;
+                Box::pin(list(&client, target, turn, &sender)).await;
+            }
+            (Subject::Changes(_), None) => Box::pin(follow_changes(&client, target, &sender)).await,
+            (_, None) => Box::pin(follow(&client, target, &sender)).await,
         }
     };
     let deadline = async {
         // The default TLSOption protects routes that do not name it, so its absence would open them.
         let is_optional = |kind: Kind| is_custom(kind) && kind.current() != Kind::TlsOption;
-        if matches!(subject, Subject::One(..) | Subject::Monitors(_) | Subject::Setting(Input::Record))
-            || matches!(subject, Subject::All(kind) if is_optional(*kind))
+        if matches!(
+            subject,
+            Subject::One(..) | Subject::Changes(_) | Subject::Monitors(_) | Subject::Setting(Input::Record)
+        ) || matches!(subject, Subject::All(kind) if is_optional(*kind))
         {
             // Running proxies would lose a certificate that is overdue only because it waits for its turn.
             if is_first_load && let Some(turns) = &sender.turns {
@@ -73,31 +80,48 @@ pub(crate) async fn run(client: Client, sender: Sender, is_first_load: bool) {
     tokio::join!(events, deadline);
 }
 
-/// Sends the list of a single object. Returns false if the receiver is gone.
-async fn list_in_turn(watcher: &mut Watcher, turns: &Turns, sender: &Sender) -> bool {
-    let mut turn = turns.acquire().await;
-    loop {
-        let Ok(event) = tokio::time::timeout(TURN_TIMEOUT, watcher.next()).await else {
-            drop(turn.take());
-            continue;
-        };
-        let is_last = matches!(event, Event::Synced);
-        let is_sent = sender.send(Update::Event(event)).await;
-        if is_last || !is_sent {
-            return is_sent;
-        }
-    }
+async fn follow(client: &Client, target: Target, sender: &Sender) {
+    let mut watcher = Watcher::new(client.clone(), target);
+    while sender.send(Update::Event(watcher.next().await)).await {}
 }
 
-/// Returns when the object must be listed again. Thousands of tasks cannot each hold an object while they wait for the reader.
-async fn follow_while_room(watcher: &mut Watcher, sender: &Sender) {
-    while sender.offer(Update::Event(watcher.next().await)).await {}
+async fn follow_changes(client: &Client, target: Target, sender: &Sender) {
+    let mut watcher = Watcher::new(client.clone(), target).without_lists();
+    let update = |event| match event {
+        Event::Applied(object) | Event::Deleted(object) => {
+            Update::Changed(Name { namespace: object.namespace, name: object.name })
+        }
+        other => Update::Event(other),
+    };
+    while sender.send(update(watcher.next().await)).await {}
+}
+
+/// Sends the list of a single object.
+async fn list(client: &Client, target: Target, mut turn: Option<[SemaphorePermit<'_>; 2]>, sender: &Sender) {
+    let mut watcher = Watcher::new(client.clone(), target);
+    loop {
+        let mut next = std::pin::pin!(watcher.next());
+        let event = match tokio::time::timeout(TURN_TIMEOUT, next.as_mut()).await {
+            Ok(event) => event,
+            Err(_) => {
+                drop(turn.take());
+                next.await
+            }
+        };
+        let is_last = matches!(event, Event::Synced);
+        if !sender.send(Update::Event(event)).await || is_last {
+            return;
+        }
+    }
 }
 
 async fn target(client: &Client, subject: &Subject) -> Option<Target> {
     match subject {
         Subject::Definitions => {
             Some(Target { metadata_only: true, ..Target::all(CUSTOM_RESOURCE_DEFINITIONS.collection("")) })
+        }
+        Subject::Changes(kind) => {
+            Some(Target { metadata_only: true, ..Target::all(format!("/api/v1/{}", kind.names().2)) })
         }
         Subject::One(kind, Name { namespace, name }) => {
             let path = format!("/api/v1/namespaces/{namespace}/{}", kind.names().2);

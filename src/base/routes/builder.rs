@@ -197,6 +197,8 @@ impl<'a> Builder<'a> {
         let Self { mut fragment, parts, patterns, amounts, excess, owners, outposts, .. } = self;
         excess.map_or(Ok(()), Err)?;
         fragment.certificates.shrink_to_fit();
+        fragment.facts.shrink_to_fit();
+        fragment.tls.settings.shrink_to_fit();
         fragment.parts = parts.into_iter().map(|((place, _), part)| (place, part)).collect();
         let mut sites = Vec::new();
         for (((port, site), _), part) in &mut fragment.parts {

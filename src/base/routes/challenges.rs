@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::filter::Filter;
 use crate::names::Domain;
-use crate::table::{Certificate, Host, Match, Name, Origin, PathMatch, Route, Rule, Timeouts};
+use crate::table::{Certificate, Host, Match, Name, Origin, PathMatch, Pem, Route, Rule, Timeouts};
 use crate::tls::{Setting, Slot};
 use crate::{Kind, Objects};
 
@@ -37,7 +37,7 @@ pub fn certificate_entry(host: &str, pem: &str) -> String {
 pub(crate) fn certificates(objects: &Objects) -> Vec<(Slot, Setting)> {
     let read = |(_, value): (_, &Value)| {
         let (host, pem) = value.as_str()?.split_once(',')?;
-        let key = BASE64_STANDARD.decode(pem).ok()?;
+        let key = Pem::new(BASE64_STANDARD.decode(pem).ok()?);
         let certificate = Certificate { secret: config_map(), chain: key.clone(), key };
         Some((Slot::Challenge(host.to_owned()), Setting::Certificate(Arc::new(certificate))))
     };
@@ -56,7 +56,7 @@ pub(crate) fn read(objects: &Objects) -> BTreeMap<Domain, Vec<Rule>> {
         let Some((host, body)) = Value::as_str(value).and_then(|text| text.split_once(' ')) else { continue };
         let route = Route {
             origin: origin.clone(),
-            filters: vec![Filter::Text(body.to_owned())],
+            filters: vec![Filter::Text(body.to_owned())].into(),
             backends: Vec::new(),
             timeouts: Timeouts::default(),
             retry: None,

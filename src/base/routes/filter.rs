@@ -3,9 +3,11 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use coracle_apimachinery::intern::Interned;
 use http::{HeaderName, HeaderValue, StatusCode};
 use ipnet::IpNet;
 
+use crate::incremental::unit;
 use crate::table::{Backend, Name, Pattern, Timeouts};
 
 /// One step. It changes the request, responds itself, or changes the response on its way back.
@@ -105,6 +107,70 @@ impl Filter {
                 self,
                 Self::AllowHosts { .. } | Self::DenyEscapes(_) | Self::BasicAuth(_) | Self::ExternalAuth(_)
             )
+    }
+}
+
+/// Filters in order. Equal ones share their memory, whichever paths, hosts and routes they belong to.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Filters(Vec<Interned<Filter>>);
+
+impl Filters {
+    /// No filters.
+    pub const NONE: &Self = &Self(Vec::new());
+
+    /// The filters in order.
+    pub fn iter(&self) -> impl Iterator<Item = &Filter> {
+        self.0.iter().map(|filter| &**filter)
+    }
+
+    /// The same, for a caller that keeps them.
+    pub fn shared(&self) -> &[Interned<Filter>] {
+        &self.0
+    }
+
+    /// Copies of the filters.
+    pub fn to_vec(&self) -> Vec<Filter> {
+        self.iter().cloned().collect()
+    }
+
+    pub(crate) fn push(&mut self, filter: Filter) {
+        // A filter counts for its route whether or not another one has it too, so admission does not depend on the order of work.
+        self.0.push(unit::cache(|| Interned::by_key(format!("{filter:?}"), filter)));
+    }
+
+    pub(crate) fn push_front(&mut self, filter: Filter) {
+        self.push(filter);
+        self.0.rotate_right(1);
+    }
+
+    pub(crate) fn append(&mut self, other: &Self) {
+        self.0.extend_from_slice(&other.0);
+    }
+}
+
+impl Extend<Filter> for Filters {
+    fn extend<I: IntoIterator<Item = Filter>>(&mut self, filters: I) {
+        filters.into_iter().for_each(|filter| self.push(filter));
+    }
+}
+
+impl FromIterator<Filter> for Filters {
+    fn from_iter<I: IntoIterator<Item = Filter>>(filters: I) -> Self {
+        let mut all = Self::default();
+        all.extend(filters);
+        all
+    }
+}
+
+impl From<Vec<Filter>> for Filters {
+    fn from(filters: Vec<Filter>) -> Self {
+        Self::from_iter(filters)
+    }
+}
+
+impl<const N: usize> PartialEq<[Filter; N]> for Filters {
+    fn eq(&self, other: &[Filter; N]) -> bool {
+        self.iter().eq(other)
     }
 }
 
@@ -239,7 +305,7 @@ pub struct BasicAuth {
 
 impl std::fmt::Debug for BasicAuth {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("BasicAuth").field("realm", &self.realm).finish_non_exhaustive()
+        f.debug_struct("BasicAuth").field("realm", &self.realm).field("secret", &self.secret).finish_non_exhaustive()
     }
 }
 

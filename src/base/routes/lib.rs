@@ -5,6 +5,7 @@
 //! | module | content |
 //! | --- | --- |
 //! | `objects`, `decode` | the input, and reading custom resources into structs |
+//! | `packed` | the form in which the input stays in memory |
 //! | [`cluster`] | the settings of the whole cluster, and entry points |
 //! | `names` | parsing, printing and comparing host and object names |
 //! | `incremental`, `limits` | recorded reads, budgets, and the limits of each namespace |
@@ -45,6 +46,7 @@ mod names;
 mod objects;
 mod outlines;
 pub mod owners;
+mod packed;
 mod references;
 mod report;
 mod resolve;
@@ -62,6 +64,7 @@ pub use incremental::ledger::{Admission, Charge, Ledger, Limit};
 pub use ingress::class::{ADDRESSES_ANNOTATION, ALIAS_CLASSES, CLASS, CONTROLLER, DEFAULT_CLASS_ANNOTATION};
 pub use ingress::middleware::{SHARE_ANNOTATION, holds_credential};
 pub use objects::{Difference, Id, Identity, Kind, Objects};
+pub use packed::Packed;
 pub use references::References;
 pub use report::{Problem, Report, WantedCertificate};
 

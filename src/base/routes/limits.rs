@@ -20,7 +20,7 @@ const CLAIMS_MAX: usize = 24 << 20;
 
 pub(crate) static RULES: Limit = Limit::Count(RULES_MAX, "rules, counted for each port and host name");
 pub(crate) static PATTERNS: Limit = Limit::Count(PATTERNS_MAX, "regular expressions");
-/// Each path holds a copy.
+/// Paths share most of them, but each costs the time to compile and compare its own.
 pub(crate) static SETTINGS: Limit =
     Limit::Bytes(SETTINGS_MAX, "matches, annotations, Middlewares and users, counted for each path");
 /// Each is a site, which copies the rules of wildcards.

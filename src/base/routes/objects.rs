@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use crate::incremental::inputs::{Index, Input, Token};
 use crate::incremental::unit;
+use crate::packed::Packed;
 use crate::table::{Name, Origin};
 use crate::{gateway, traefik_kinds};
 
@@ -205,7 +206,7 @@ pub enum Difference {
 #[derive(Clone)]
 struct Entry {
     id: Id,
-    json: Arc<[u8]>,
+    json: Packed,
     /// The hash of the fields that compilation reads.
     version: u64,
     /// The inputs under which [`Objects::lookup`] finds it.
@@ -245,8 +246,7 @@ impl Objects {
 
     /// Adds, replaces or removes an object.
     pub fn set(&mut self, origin: &Origin, object: Option<&Value>) -> Difference {
-        let new =
-            object.map(|object| (object, version(origin, object), Arc::<[u8]>::from(object.to_string().as_bytes())));
+        let new = object.map(|object| (object, version(origin, object), Packed::from(object.to_string())));
         match (self.entries.get_mut(origin), &new) {
             (None, None) => return Difference::None,
             (Some(known), Some((_, _, json))) if known.json == *json => return Difference::None,
@@ -323,7 +323,7 @@ impl Objects {
 
     /// An object as a struct.
     pub(crate) fn decode<T: DeserializeOwned>(&self, origin: &Origin) -> Option<T> {
-        json::from_slice(&self.entry(origin.kind, &origin.name)?.json).ok()
+        json::from_slice(&self.entry(origin.kind, &origin.name)?.json.text()).ok()
     }
 
     /// What `derive` makes of an object alone, computed once for each version. All callers for one kind must use the same type.
@@ -375,7 +375,7 @@ impl Objects {
 
     fn value<'a>(&self, entry: &'a Entry) -> &'a Value {
         let decode = || {
-            let value: Box<Value> = Box::new(json::from_slice(&entry.json).unwrap_or_default());
+            let value: Box<Value> = Box::new(json::from_slice(&entry.json.text()).unwrap_or_default());
             let mut decoded = self.decoded.lock().unwrap_or_else(PoisonError::into_inner);
             decoded.0.push(entry.id.clone());
             decoded.1 += entry.json.len();

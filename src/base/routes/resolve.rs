@@ -17,7 +17,7 @@ use crate::Options;
 use crate::excerpts::Omission;
 use crate::message::Message;
 use crate::objects::{Kind, Objects};
-use crate::table::{Certificate, Name, Protocol, Target};
+use crate::table::{Certificate, Name, Pem, Protocol, Target};
 
 /// Bytes of PEM in a certificate chain, a key or a list of CAs.
 pub(crate) const PEM_MAX: usize = 256 * 1024;
@@ -210,10 +210,10 @@ pub(crate) fn certificate(name: &Name, secret: &Value, members: [&str; 2]) -> Re
         return Err(CertificateError::Omitted(name.clone(), omission));
     }
     let invalid = |reason| CertificateError::Invalid(name.clone(), reason);
-    let [chain, key] = members.map(|member| secret_data(secret, member).unwrap_or_default());
+    let [chain, key] = members.map(|member| Pem::new(secret_data(secret, member).unwrap_or_default()));
     let certificates = parse_certificates(&chain).ok_or_else(|| invalid("tls.crt has no certificates in PEM"))?;
     if crate::withheld::is_public_part(secret) && !key.is_empty() {
-        return Ok(Certificate { secret: name.clone(), chain, key: Vec::new() });
+        return Ok(Certificate { secret: name.clone(), chain, key: Pem::default() });
     }
     let private_key = PrivateKeyDer::from_pem_slice(&key).ok().filter(|_| key.len() <= PEM_MAX);
     let private_key = private_key.ok_or_else(|| invalid("tls.key has no unencrypted private key in PEM"))?;

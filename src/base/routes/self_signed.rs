@@ -11,7 +11,7 @@ use coracle_apimachinery::ordering::Gather;
 use crate::incremental::tally::Tally;
 use crate::resolve::secret_data;
 use crate::sites::SiteKey;
-use crate::table::{Certificate, Host, Name, Site};
+use crate::table::{Certificate, Host, Name, Pem, Site};
 use crate::{Kind, Objects};
 
 /// The member of the Secret with the private key of all its certificates. No host name has this form.
@@ -69,10 +69,10 @@ impl SelfSigned {
         if let Some(object) = objects.get(Kind::Secret, &secret())
             && let Some(key) = secret_data(object, KEY)
         {
-            let key = if crate::withheld::is_public_part(object) { Vec::new() } else { key };
+            let key = if crate::withheld::is_public_part(object) { Pem::default() } else { Pem::new(key) };
             let read = |name: &String| {
-                let new =
-                    Arc::new(Certificate { secret: secret(), chain: secret_data(object, name)?, key: key.clone() });
+                let chain = Pem::new(secret_data(object, name)?);
+                let new = Arc::new(Certificate { secret: secret(), chain, key: key.clone() });
                 Some((name.clone(), old.get(name).filter(|known| **known == new).cloned().unwrap_or(new)))
             };
             let names = object["data"].as_object().into_iter().flat_map(|data| data.keys());
@@ -133,7 +133,8 @@ mod tests {
 
     #[test]
     fn only_sites_without_a_certificate_get_one() {
-        let users = Arc::new(Certificate { secret: Name::default(), chain: b"user".to_vec(), key: Vec::new() });
+        let users =
+            Arc::new(Certificate { secret: Name::default(), chain: Pem::new(b"user".to_vec()), key: Pem::default() });
         let site = |host: Host, certificates| {
             let hosts = vec![VirtualHost { host: host.clone(), rules: Vec::new() }];
             Site { host, certificates, hosts, streams: Vec::new(), tenants: Vec::new() }
@@ -155,7 +156,7 @@ mod tests {
         for site in &mut sites {
             self_signed.certify(&(443, Domain(site.host.clone())), Some(site), &mut BTreeSet::new());
         }
-        let chain = |site: &Site| site.certificates.first().map(|it| String::from_utf8(it.chain.clone()).unwrap());
+        let chain = |site: &Site| site.certificates.first().map(|it| String::from_utf8(it.chain.to_vec()).unwrap());
         let chains: Vec<String> = sites.iter().map(|site| chain(site).unwrap_or_default()).collect();
         assert_eq!(chains, ["user", "any", "b", "any", ""]);
         assert_eq!(Vec::from_iter(self_signed.members), ["b.test", "covered.a.test", "late.test"]);

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::intern::Interned;
 use ipnet::IpNet;
 
 use crate::cluster::telemetry::RouteLabel;
 use crate::condition::Condition;
-use crate::filter::Filter;
+use crate::filter::{Filter, Filters};
 use crate::owners::Owner;
 use crate::tls::{Setting, Slot};
 
@@ -171,13 +172,21 @@ impl Stream {
     }
 }
 
+/// Text in PEM. Equal texts share their memory, also with the [objects](crate::Packed) that they come from.
+pub type Pem = Interned<[u8]>;
+
+/// Shares a text. As with [`Filters`], it counts for its route whether or not another one has it too.
+pub(crate) fn pem(text: Vec<u8>) -> Pem {
+    crate::incremental::unit::cache(|| Pem::new(text))
+}
+
 /// A certificate chain and its key, in PEM. They were checked to belong together.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Certificate {
     pub secret: Name,
-    pub chain: Vec<u8>,
+    pub chain: Pem,
     /// Empty if the Secret is [withheld](crate::withheld).
-    pub key: Vec<u8>,
+    pub key: Pem,
 }
 
 impl std::fmt::Debug for Certificate {
@@ -297,7 +306,7 @@ impl PartialEq for Pattern {
 pub struct Route {
     pub origin: Arc<Origin>,
     /// Applied in order. A route that must stay closed has only [`Filter::Respond`].
-    pub filters: Vec<Filter>,
+    pub filters: Filters,
     /// Without a backend of positive weight the response is 500.
     pub backends: Vec<Backend>,
     pub timeouts: Timeouts,
@@ -309,7 +318,7 @@ pub struct Route {
 impl Route {
     /// A route that responds to every request itself.
     pub(crate) fn closed(origin: &Arc<Origin>, status: http::StatusCode) -> Self {
-        let (origin, filters) = (origin.clone(), vec![Filter::Respond(status)]);
+        let (origin, filters) = (origin.clone(), Filters::from_iter([Filter::Respond(status)]));
         Self {
             origin,
             filters,
@@ -365,7 +374,7 @@ pub struct Backend {
     pub protocol: Protocol,
     pub reuse: Reuse,
     pub tls: Option<Arc<BackendTls>>,
-    pub filters: Vec<Filter>,
+    pub filters: Filters,
 }
 
 /// Where connections go.
@@ -435,9 +444,9 @@ pub enum Trust {
     /// Only where the replaced controller does not verify either.
     Unverified,
     /// Anybody on a private path. Across the internet, the machine's CAs and these in PEM.
-    UnlessPrivate(Vec<u8>),
+    UnlessPrivate(Pem),
     /// The machine's CAs.
     System,
     /// CA certificates in PEM.
-    Roots(Vec<u8>),
+    Roots(Pem),
 }

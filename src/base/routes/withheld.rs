@@ -9,7 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use coracle_apimachinery::pem;
 use serde_json::{Map, Value, json};
 
-use crate::filter::Filter;
+use crate::filter::{Filter, Filters};
 use crate::ingress::{annotations, credentials};
 use crate::objects::Kind;
 use crate::resolve::{parse_certificates, secret_data};
@@ -140,15 +140,15 @@ pub struct Credentials {
 
 impl Credentials {
     /// Those that these filters and backends use.
-    pub fn of(filters: &[Filter], backends: &[Backend]) -> Self {
+    pub fn of(filters: &Filters, backends: &[Backend]) -> Self {
         let mut found = Self::default();
         found.add_filters(filters);
         backends.iter().filter(|backend| backend.weight > 0).for_each(|backend| found.add_backend(backend));
         found
     }
 
-    fn add_filters(&mut self, filters: &[Filter]) {
-        for filter in filters {
+    fn add_filters(&mut self, filters: &Filters) {
+        for filter in filters.iter() {
             match filter {
                 Filter::BasicAuth(auth) => self.add(&auth.secret, auth.users.is_empty()),
                 Filter::SecretHeaders { secret, is_withheld } => self.add(secret, *is_withheld),

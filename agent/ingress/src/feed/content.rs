@@ -2,12 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
 use coracle_apimachinery::json::items;
 use coracle_common::findings::Finding;
 use coracle_common::ingress::NAMESPACE;
 use coracle_routes::table::Origin;
-use coracle_routes::{Charge, Id, Kind, Ledger, Limit, Objects, Omission, References, withheld};
+use coracle_routes::{Charge, Id, Kind, Ledger, Limit, Objects, Omission, Packed, References, withheld};
 use serde_json::{Map, Value};
 
 use super::{key, placeholder, resource};
@@ -39,7 +38,7 @@ impl Content {
         objects: &mut Objects,
         references: &References,
         touched: &mut BTreeSet<Origin>,
-    ) -> BTreeMap<String, Option<Bytes>> {
+    ) -> BTreeMap<String, Option<Packed>> {
         // Without the Service ingress is disabled, and Ingresses of the alias classes belong to another controller.
         let is_enabled = objects.get(Kind::Service, &coracle_ingress_state::service::name()).is_some();
         if std::mem::replace(&mut self.is_enabled, is_enabled) != is_enabled {
@@ -76,7 +75,7 @@ impl Content {
         Some(Finding::new(what, "delete routes there, or move some to another namespace"))
     }
 
-    fn line(&mut self, objects: &Objects, references: &References, origin: &Origin, key: &str) -> Option<Bytes> {
+    fn line(&mut self, objects: &Objects, references: &References, origin: &Origin, key: &str) -> Option<Packed> {
         let id = objects.id(origin).filter(|_| self.is_enabled);
         self.forget(origin, id);
         let (id, object) = (id?, objects.get(origin.kind, &origin.name)?);

@@ -72,7 +72,7 @@ fn public_text(objects: &Objects) -> String {
     let public = |line: &str| {
         let (named, name) = split_key(split_line(line)?.0)?;
         let secret = secret_name(kinds().find(|kind| resource(*kind) == named)?, &name)?;
-        Some(String::from_utf8(public_line(&secret, line.as_bytes())?.to_vec()).unwrap())
+        Some(String::from_utf8(public_line(&secret, line.as_bytes())?.text().to_vec()).unwrap())
     };
     text(objects).split_inclusive('\n').map(|line| public(line).unwrap_or_else(|| line.to_owned())).collect()
 }
@@ -105,7 +105,7 @@ fn lacks(feed: &str) -> Vec<String> {
 }
 
 fn is_closed(feed: &str) -> bool {
-    matches!(route(feed).filters[..], [Filter::Respond(status)] if status.is_server_error())
+    matches!(route(feed).filters.to_vec()[..], [Filter::Respond(status)] if status.is_server_error())
 }
 
 #[test]

@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::resource::ENDPOINT_SLICES;
 use coracle_apimachinery::client::watch::Target;
 use coracle_common::findings::Finding;
 use coracle_common::ingress::NODE_LABEL;
 use coracle_routes::table::{Name, Origin};
-use coracle_routes::{Objects, withheld};
+use coracle_routes::{Objects, Packed, withheld};
 use futures::FutureExt;
 use futures::future::OptionFuture;
 use serde_json::Value;
@@ -36,7 +35,7 @@ pub(super) struct Grants {
     needs: Option<Needs>,
     placements: Listed<Placement>,
     /// The whole line of each object that can be withheld, and that of its public part unless all of it is public.
-    secrets: BTreeMap<Name, (Bytes, Option<Bytes>)>,
+    secrets: BTreeMap<Name, (Packed, Option<Packed>)>,
     decision: Decision,
     /// Whether the holders must be decided again.
     pub is_stale: bool,
@@ -90,7 +89,7 @@ impl Grants {
     /// Takes the whole lines of the Secrets that have changed, and returns the lines that differ for any node.
     pub(super) fn restrict(
         &mut self,
-        secrets: Vec<(Name, Option<Bytes>)>,
+        secrets: Vec<(Name, Option<Packed>)>,
         selection: &Selection<'_>,
     ) -> Vec<(String, Option<Line>)> {
         let mut changed = if self.is_stale && Instant::now() >= self.next_decision {
@@ -100,7 +99,7 @@ impl Grants {
         };
         for (name, line) in secrets {
             self.secrets.remove(&name);
-            self.secrets.extend(line.map(|line| (name.clone(), (line.clone(), public_line(&name, &line)))));
+            self.secrets.extend(line.map(|line| (name.clone(), (line.clone(), public_line(&name, &line.text())))));
             changed.insert(name);
         }
         changed.iter().flat_map(|name| self.lines(name)).collect()
@@ -138,18 +137,18 @@ impl Grants {
         let directions = format!("+ {holders_key} {}\n", Value::from(named));
         [
             (secret_key, Some(Line::restricted(whole.clone(), all.clone(), public.clone()))),
-            (holders_key, Some(Line::restricted(Bytes::new(), all, directions.into()))),
+            (holders_key, Some(Line::restricted(Packed::default(), all, directions.into()))),
         ]
     }
 }
 
 /// A line that cannot be read has an empty public part.
-pub(super) fn public_line(name: &Name, whole: &[u8]) -> Option<Bytes> {
+pub(super) fn public_line(name: &Name, whole: &[u8]) -> Option<Packed> {
     let parsed = std::str::from_utf8(whole)
         .ok()
         .and_then(split_line)
         .and_then(|(key, json)| Some((key, coracle_apimachinery::json::from_slice::<Value>(json.as_bytes()).ok()?)));
-    let Some((key, object)) = parsed else { return Some(Bytes::new()) };
+    let Some((key, object)) = parsed else { return Some(Packed::default()) };
     let (kind, name) = withheld::object_of(name);
     let public = withheld::public_object(kind, &name, object)?;
     Some(format!("+ {key} {public}\n").into())

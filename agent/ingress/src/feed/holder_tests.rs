@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use bytes::Bytes;
 use coracle_apimachinery::client::watch::RawObject;
 use coracle_ingress_state::report::NodeReport;
 use coracle_routes::table::Name;
@@ -211,7 +210,7 @@ fn a_node_without_secrets_compiles_the_same_routes_and_sees_what_it_lacks() {
 async fn a_secret_arrives_and_leaves_with_the_entitlement() {
     let shared = Arc::new(Shared::new());
     let set = |holder: &str, value: &str| {
-        let text = Bytes::from(format!("+ k n/a {value}\n"));
+        let text = coracle_routes::Packed::from(format!("+ k n/a {value}\n"));
         shared
             .commit(vec![("k n/a".into(), Some(Line::restricted(text, [holder.into()].into(), "+ k n/a 0\n".into())))]);
     };

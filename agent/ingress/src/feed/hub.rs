@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, NODES};
@@ -13,7 +12,7 @@ use coracle_common::findings::{Code, Findings};
 use coracle_ingress_state::{Source, blocking, service};
 use coracle_proxy::Peer;
 use coracle_routes::table::Name;
-use coracle_routes::{Kind, Options, withheld};
+use coracle_routes::{Kind, Options, Packed, withheld};
 use coracle_tasks::Task;
 use futures::future::OptionFuture;
 use futures::{FutureExt, StreamExt};
@@ -191,7 +190,8 @@ impl Publisher {
         }
         let changed = std::mem::take(&mut self.endpoints.changed);
         let backends = changed.intersection(&self.backends);
-        changes.extend(backends.map(|service| (key(ENDPOINTS, service), self.endpoints.line(service))));
+        changes
+            .extend(backends.map(|service| (key(ENDPOINTS, service), self.endpoints.line(service).map(Packed::from))));
         if news.nodes {
             changes.extend(self.peer_lines());
             self.grants.iter_mut().for_each(|grants| grants.is_stale = true);
@@ -208,7 +208,7 @@ impl Publisher {
     }
 
     /// The lines of the objects that have changed, or with `is_whole` of all.
-    fn object_lines(&mut self, is_whole: bool) -> Vec<(String, Option<Bytes>)> {
+    fn object_lines(&mut self, is_whole: bool) -> Vec<(String, Option<Packed>)> {
         let mut batch = self.source.take_batch();
         let (objects, references) = self.source.split();
         if is_whole {
@@ -232,7 +232,7 @@ impl Publisher {
         changes
     }
 
-    fn peer_lines(&mut self) -> Vec<(String, Option<Bytes>)> {
+    fn peer_lines(&mut self) -> Vec<(String, Option<Packed>)> {
         let peers = Selection::new(&self.nodes.all, self.authority.own_node()).peers();
         let earlier = std::mem::replace(&mut self.peers, peers);
         let line = |node: &String| {
@@ -245,13 +245,15 @@ impl Publisher {
     }
 
     /// Every line that may hold a credential leaves this function with a restriction.
-    fn restrict(&mut self, changes: Vec<(String, Option<Bytes>)>) -> Vec<(String, Option<Line>)> {
+    fn restrict(&mut self, changes: Vec<(String, Option<Packed>)>) -> Vec<(String, Option<Line>)> {
         let (mut lines, mut secrets) = (Vec::new(), Vec::new());
         let kinds: BTreeMap<String, Kind> = kinds().map(|kind| (resource(kind), kind)).collect();
         for (key, text) in changes {
             match split_key(&key).and_then(|(resource, name)| withheld::secret_name(*kinds.get(resource)?, &name)) {
                 Some(name) if self.grants.is_some() => secrets.push((name, text)),
-                Some(_) => lines.push((key, text.map(|text| Line::restricted(text, BTreeSet::new(), Bytes::new())))),
+                Some(_) => {
+                    lines.push((key, text.map(|text| Line::restricted(text, BTreeSet::new(), Packed::default()))))
+                }
                 None => lines.push((key, text.map(Line::from))),
             }
         }

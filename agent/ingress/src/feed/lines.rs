@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_routes::Packed;
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
 
@@ -25,9 +26,9 @@ pub enum Audience {
 /// The text for one key. An empty text is no line.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Line {
-    text: Bytes,
+    text: Packed,
     /// The nodes that get `text`, and the text for the others.
-    restriction: Option<Arc<(BTreeSet<String>, Bytes)>>,
+    restriction: Option<Arc<(BTreeSet<String>, Packed)>>,
 }
 
 /// The key, the earlier line and the new one of each change.
@@ -49,16 +50,16 @@ pub(crate) struct Reader {
     shared: Arc<Shared>,
     audience: Audience,
     /// The rest of the whole map or of a commit.
-    lines: VecDeque<Bytes>,
+    lines: VecDeque<Packed>,
     commits: Option<broadcast::Receiver<Commit>>,
 }
 
 impl Line {
-    pub(super) fn restricted(text: Bytes, holders: BTreeSet<String>, for_others: Bytes) -> Self {
+    pub(super) fn restricted(text: Packed, holders: BTreeSet<String>, for_others: Packed) -> Self {
         Self { text, restriction: Some(Arc::new((holders, for_others))) }
     }
 
-    fn text(&self, audience: &Audience) -> &Bytes {
+    fn text(&self, audience: &Audience) -> &Packed {
         match (self.restriction.as_deref(), audience) {
             (Some((holders, for_others)), Audience::Node(name)) if !holders.contains(name) => for_others,
             _ => &self.text,
@@ -66,8 +67,8 @@ impl Line {
     }
 }
 
-impl From<Bytes> for Line {
-    fn from(text: Bytes) -> Self {
+impl From<Packed> for Line {
+    fn from(text: Packed) -> Self {
         Self { text, restriction: None }
     }
 }
@@ -130,7 +131,7 @@ impl Reader {
         while chunk.len() < CHUNK_BYTES
             && let Some(line) = self.lines.pop_front()
         {
-            chunk.extend_from_slice(&line);
+            chunk.extend_from_slice(&line.text());
         }
         chunk.into()
     }

@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::watch::Event;
 use coracle_ingress_state::service;
 use coracle_network::autonomy::Slices;
 use coracle_network::detours::PodRanges;
 use coracle_network::proxy::detoured::DetouredServices;
-use coracle_routes::Kind;
 use coracle_routes::table::Name;
+use coracle_routes::{Kind, Packed};
 use http_body_util::BodyExt;
 
 use super::endpoints::{self, Endpoints};
@@ -24,16 +23,16 @@ use super::{COMMIT, ENDPOINTS, RESET, key, resource, split_key, split_line};
 pub(crate) struct Uncommitted {
     line: Vec<u8>,
     is_reset: bool,
-    changes: BTreeMap<String, Option<Bytes>>,
+    changes: BTreeMap<String, Option<Packed>>,
 }
 
 pub(crate) struct Replica {
     /// As of the last commit; `None` before the first.
-    lines: Option<BTreeMap<String, Bytes>>,
+    lines: Option<BTreeMap<String, Packed>>,
     /// Replaces the endpoints in `lines`.
     local: Option<Endpoints>,
     /// The lines of the Services with endpoints that this node may reach by detours. They precede both.
-    detoured: BTreeMap<Name, Option<Bytes>>,
+    detoured: BTreeMap<Name, Option<Packed>>,
     /// An address outside these ranges reaches the proxy only through `detoured`, however early the feed brings it.
     pod_ranges: Option<PodRanges>,
     output: Arc<Shared>,
@@ -93,12 +92,10 @@ impl Replica {
         has_objects
     }
 
-    fn commit(&mut self, mut changes: BTreeMap<String, Option<Bytes>>) {
+    fn commit(&mut self, mut changes: BTreeMap<String, Option<Packed>>) {
         let lines = self.lines.get_or_insert_default();
         for (key, line) in &changes {
             match line {
-                // The output shares the memory of the known line.
-                Some(line) if lines.get(key) == Some(line) => {}
                 Some(line) => drop(lines.insert(key.clone(), line.clone())),
                 None => drop(lines.remove(key)),
             }
@@ -129,7 +126,7 @@ impl Replica {
         self.pod_ranges.clone_from(&services.pod_ranges);
         for (service, slices) in &services.slices {
             let name = Name::new(&service.namespace, &service.name);
-            let line = endpoints::line(&name, slices.iter());
+            let line = endpoints::line(&name, slices.iter()).map(Packed::from);
             self.detoured.insert(name, line);
         }
         if self.is_complete() {
@@ -138,19 +135,19 @@ impl Replica {
     }
 
     /// The line of endpoints that applies to each Service.
-    fn endpoints(&self) -> Vec<(String, Option<Bytes>)> {
+    fn endpoints(&self) -> Vec<(String, Option<Packed>)> {
         let (Some(lines), services) = (&self.lines, resource(Kind::Service)) else { return Vec::new() };
         let names = lines.keys().filter_map(|key| split_key(key)).filter(|(resource, _)| *resource == services);
         names.map(|(_, name)| self.endpoints_of(&name)).collect()
     }
 
-    fn endpoints_of(&self, name: &Name) -> (String, Option<Bytes>) {
+    fn endpoints_of(&self, name: &Name) -> (String, Option<Packed>) {
         let line_of = |key: &str| self.lines.as_ref().and_then(|lines| lines.get(key));
         let is_backend = line_of(&key(&resource(Kind::Service), name)).is_some();
         let key = key(ENDPOINTS, name);
         let line = match (self.detoured.get(name), &self.local) {
             (Some(line), _) if is_backend => return (key, line.clone()),
-            (None, Some(local)) if is_backend => local.line(name),
+            (None, Some(local)) if is_backend => local.line(name).map(Packed::from),
             _ => line_of(&key).cloned(),
         };
         let line = match &self.pod_ranges {
@@ -161,17 +158,17 @@ impl Replica {
         (key, line)
     }
 
-    /// A stream of all objects. Endpoints change too often to be stored.
-    pub(crate) fn objects(&self) -> Vec<u8> {
-        let lines = self.lines.iter().flatten().filter(|(key, _)| is_object(key)).map(|(_, line)| &line[..]);
-        lines.chain([COMMIT.as_bytes()]).collect::<Vec<_>>().concat()
+    /// The lines of a stream of all objects. Endpoints change too often to be stored.
+    pub(crate) fn objects(&self) -> Vec<Packed> {
+        let lines = self.lines.iter().flatten().filter(|(key, _)| is_object(key)).map(|(_, line)| line.clone());
+        lines.chain([Packed::from(COMMIT)]).collect()
     }
 }
 
 /// A line of endpoints without the addresses outside `ranges`.
-fn within(ranges: &PodRanges, key: &str, line: Bytes) -> Option<Bytes> {
-    let (_, json) = split_line(str::from_utf8(&line).ok()?)?;
-    let mut ports: BTreeMap<String, Vec<SocketAddr>> = serde_json::from_str(json).ok()?;
+fn within(ranges: &PodRanges, key: &str, line: Packed) -> Option<Packed> {
+    let mut ports: BTreeMap<String, Vec<SocketAddr>> =
+        serde_json::from_str(split_line(str::from_utf8(&line.text()).ok()?)?.1).ok()?;
     let is_within = |address: &SocketAddr| ranges.contains(address.ip());
     if ports.values().flatten().all(is_within) {
         return Some(line);

@@ -1,9 +1,8 @@
 use std::sync::Arc;
 
-use bytes::Bytes;
 use coracle_apimachinery::client::watch::{Event, RawObject};
 use coracle_routes::table::Name;
-use coracle_routes::{Kind, Objects, References};
+use coracle_routes::{Kind, Objects, Packed, References};
 use serde_json::{Value, json};
 
 use super::content::Content;
@@ -29,7 +28,7 @@ fn with_backend() -> Value {
 
 pub(super) fn text(objects: &Objects) -> String {
     let lines = Content::default().update(&mut objects.clone(), &References::of(objects), &mut objects.origins());
-    lines.values().flatten().map(|line| String::from_utf8_lossy(line)).collect()
+    lines.values().flatten().map(|line| String::from_utf8_lossy(&line.text()).into_owned()).collect()
 }
 
 fn commit(mirror: &mut Mirror, text: &str) -> Changes {
@@ -147,7 +146,7 @@ fn terminating_endpoints_serve_only_while_none_is_ready() {
 #[tokio::test]
 async fn a_node_that_falls_behind_gets_the_whole_map_again() {
     let shared = Arc::new(Shared::new());
-    let set = |value: usize| shared.commit(vec![("k n/a".into(), Some(Bytes::from(format!("+ k n/a {value}\n"))))]);
+    let set = |value: usize| shared.commit(vec![("k n/a".into(), Some(Packed::from(format!("+ k n/a {value}\n"))))]);
     let mut reader = Reader::new(shared.clone(), Audience::Unrestricted);
     set(0);
     assert_eq!(reader.next().await, "reset\n+ k n/a 0\ncommit\n");

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_proxy::Proxy;
-use coracle_routes::filter::Filter;
+use coracle_routes::filter::{Filter, Filters};
 use coracle_routes::table::{Backend, Change, Host, Name, Origin, Site, Table, Target};
 use coracle_routes::withheld::Credentials;
 use coracle_routes::{Compiler, Objects, Options};
@@ -25,7 +25,7 @@ pub(super) struct Uses {
 struct Use<'a> {
     host: &'a Host,
     origin: &'a Origin,
-    filters: &'a [Filter],
+    filters: &'a Filters,
     backends: &'a [Backend],
     ends_tls: bool,
 }
@@ -78,7 +78,7 @@ impl Uses {
         let streams = site.streams.iter().map(|stream| Use {
             host: &stream.host,
             origin: &stream.origin,
-            filters: &[],
+            filters: Filters::NONE,
             backends: &stream.backends,
             ends_tls: stream.terminate,
         });
@@ -124,7 +124,7 @@ impl Use<'_> {
 
     /// Whether its clients get only errors.
     fn is_closed(&self) -> bool {
-        let has_errors = !self.backends.is_empty() || matches!(self.filters.last(), Some(Filter::Respond(_)));
+        let has_errors = !self.backends.is_empty() || matches!(self.filters.iter().last(), Some(Filter::Respond(_)));
         has_errors && self.services().next().is_none()
     }
 }

@@ -8,6 +8,7 @@ use coracle_common::findings::{Code, Finding};
 use coracle_common::ingress::PASSES_ON_QUERY;
 use coracle_common::routes;
 use coracle_host::secret_file::SecretFile;
+use coracle_routes::Packed;
 use futures::FutureExt;
 use futures::future::OptionFuture;
 use http_body_util::BodyExt;
@@ -104,11 +105,16 @@ async fn save(config: &Config, replica: &Mutex<Replica>, changed: &Notify) {
         if (config.is_shutting_down)() {
             continue;
         }
-        let (file, objects) = (file(config), replica.lock().objects());
-        let interval = SAVE_INTERVAL * u32::try_from(objects.len().div_ceil(SAVE_BYTES)).unwrap_or(u32::MAX);
+        let (file, lines) = (file(config), replica.lock().objects());
+        let length: usize = lines.iter().map(Packed::len).sum();
+        let interval = SAVE_INTERVAL * u32::try_from(length.div_ceil(SAVE_BYTES)).unwrap_or(u32::MAX);
         let written = coracle_tasks::spawn_blocking(move || {
             let _writing = WRITING.lock();
-            file.write(&objects)
+            file.write_with(|| {
+                let mut text = Vec::with_capacity(length);
+                lines.iter().for_each(|line| text.extend_from_slice(&line.text()));
+                text
+            })
         });
         if let Ok(Err(error)) = written.await {
             tracing::warn!(%error, "failed to cache the ingress routes");

@@ -6,7 +6,7 @@ use http::{HeaderName, HeaderValue, Method, StatusCode};
 use percent_encoding::utf8_percent_encode;
 use tokio::time::Instant;
 
-use super::external_auth::{COMPONENT, expand};
+use super::external_auth::{COMPONENT, EXPANDED_MAX, expand};
 use crate::headers;
 use crate::record::Record;
 use crate::request::Exchange;
@@ -41,6 +41,9 @@ async fn fetch(
     let status = rewritten.map_or(original, |(_, status)| *status);
     let url = utf8_percent_encode(&exchange.url(&exchange.outgoing.target), COMPONENT).to_string();
     let target = pages.query.replace("{status}", status.as_str()).replace("{originalStatus}", original.as_str());
+    if target.matches("{url}").count().saturating_mul(url.len()) > EXPANDED_MAX {
+        return response::status(status);
+    }
     let Ok(target) = target.replace("{url}", &url).try_into() else { return response::status(status) };
     let mut request = Outgoing {
         method: Method::GET,
@@ -54,7 +57,7 @@ async fn fetch(
         let is_listed = pages.request_headers.as_ref().is_none_or(|all| all.iter().any(|listed| listed == name));
         CONNECTION == name || CONTENT_LENGTH == name || UPGRADE == name || !(is_listed || HOST == name)
     });
-    if let [Filter::RewriteHost(host)] = &pages.backend.filters[..] {
+    if let Some(Filter::RewriteHost(host)) = pages.backend.filters.iter().next() {
         request.headers.insert(HOST, host.clone());
     }
     let is_nginx = !pages.route_headers.is_empty();
@@ -81,7 +84,7 @@ async fn fetch(
 /// ingress-nginx keeps the method and the query, and describes the error in headers.
 fn describe(pages: &ErrorPages, status: StatusCode, exchange: &Exchange, request: &mut Outgoing) {
     request.method = exchange.outgoing.method.clone();
-    if let Ok(target) = expand("/$is_args$args", exchange).try_into() {
+    if let Ok(target) = expand("/$is_args$args", exchange).unwrap_or_default().try_into() {
         request.target = target;
     }
     let own = [
@@ -91,8 +94,10 @@ fn describe(pages: &ErrorPages, status: StatusCode, exchange: &Exchange, request
         ("x-original-uri", "$request_uri"),
     ];
     for (name, template) in own.into_iter().chain(pages.route_headers.iter().map(|it| (it.0, it.1.as_str()))) {
-        let (name, value) =
-            (HeaderName::from_static(name), HeaderValue::from_bytes(expand(template, exchange).as_bytes()));
+        let (name, value) = (
+            HeaderName::from_static(name),
+            HeaderValue::from_bytes(expand(template, exchange).unwrap_or_default().as_bytes()),
+        );
         headers::remove_with_aliases(&mut request.headers, &name);
         request.headers.extend(value.ok().filter(|value| !value.is_empty()).map(|value| (name, value)));
     }

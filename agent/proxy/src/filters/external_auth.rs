@@ -25,6 +25,8 @@ use crate::work::Overload;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// For the body of an admitting response, which is read only so that the connection can be reused.
 const DISCARD_TIMEOUT: Duration = Duration::from_millis(50);
+/// Bytes that a template may grow to, and all templates for the headers of one request together. A template can repeat a variable.
+pub(super) const EXPANDED_MAX: usize = 256 << 10;
 pub(super) const COMPONENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Returns the refusal. A server that cannot be reached admits no request.
@@ -164,12 +166,15 @@ fn request(auth: &ExternalAuth, exchange: &Exchange, payload: Payload, is_truste
     for (name, value) in [("x-original-method", method), ("x-original-uri", target), ("x-original-url", url.as_str())] {
         set(HeaderName::from_static(name), if has_original { value } else { "" })?;
     }
+    let mut room = EXPANDED_MAX;
     for (name, template) in &auth.options.set {
-        set(name.clone(), &expand(template, exchange))?;
+        let value = expand(template, exchange)?;
+        room = room.checked_sub(value.len())?;
+        set(name.clone(), &value)?;
     }
     Some(Outgoing {
         method: auth.method.as_ref().unwrap_or(&original.method).clone(),
-        target: expand(&auth.path_and_query, exchange).try_into().ok()?,
+        target: expand(&auth.path_and_query, exchange)?.try_into().ok()?,
         headers,
         payload,
         dialect: original.dialect,
@@ -182,12 +187,16 @@ fn request(auth: &ExternalAuth, exchange: &Exchange, payload: Payload, is_truste
 }
 
 fn refusal_by_status(verdict: &Response, sign_in: Option<&str>, exchange: &Exchange) -> Option<Response> {
+    let redirect = |template: &str| match expand(template, exchange) {
+        Some(url) => response::redirect(StatusCode::FOUND, &url),
+        None => response::status(StatusCode::URI_TOO_LONG),
+    };
     Some(match (verdict.status(), sign_in) {
         (status, _) if status.is_success() => return None,
         (StatusCode::UNAUTHORIZED, Some(path)) if path.starts_with('/') && !path.starts_with("//") => {
-            response::redirect(StatusCode::FOUND, &expand(&format!("$scheme://$http_host{path}"), exchange))
+            redirect(&format!("$scheme://$http_host{path}"))
         }
-        (StatusCode::UNAUTHORIZED, Some(url)) => response::redirect(StatusCode::FOUND, &expand(url, exchange)),
+        (StatusCode::UNAUTHORIZED, Some(url)) => redirect(url),
         (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _) => {
             let mut response = response::status(status);
             for challenge in verdict.headers().get_all(WWW_AUTHENTICATE) {
@@ -199,8 +208,8 @@ fn refusal_by_status(verdict: &Response, sign_in: Option<&str>, exchange: &Excha
     })
 }
 
-/// Replaces nginx's variables, which the compiler lists too. Unknown ones stay.
-pub(super) fn expand(template: &str, exchange: &Exchange) -> String {
+/// Replaces nginx's variables, which the compiler lists too. Unknown ones stay. `None` beyond [`EXPANDED_MAX`].
+pub(super) fn expand(template: &str, exchange: &Exchange) -> Option<String> {
     let mut parts = template.split('$');
     let mut text = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -228,6 +237,9 @@ pub(super) fn expand(template: &str, exchange: &Exchange) -> String {
             _ => text.extend(["$", name]),
         }
         text.push_str(rest);
+        if text.len() > EXPANDED_MAX {
+            return None;
+        }
     }
-    text
+    Some(text)
 }

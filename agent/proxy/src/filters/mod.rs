@@ -30,7 +30,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_routes::filter::{Compression, Dialect, Encoding, ErrorPages, Filter, HeaderChanges, Source};
+use coracle_apimachinery::intern::Interned;
+use coracle_routes::filter::{Compression, Dialect, Encoding, ErrorPages, Filter, Filters, HeaderChanges, Source};
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
 use http::{HeaderMap, StatusCode};
 use http_body::Body as _;
@@ -53,7 +54,7 @@ use crate::upstream::{Failure, Registry, Upstream};
 use crate::work::Overload;
 
 /// Filters, each with the backend that it calls. The filters of such a backend are not run.
-pub(crate) struct Chain(Box<[(Filter, Option<Upstream>)]>);
+pub(crate) struct Chain(Box<[(Interned<Filter>, Option<Upstream>)]>);
 
 /// What filters leave to be done later.
 #[derive(Default)]
@@ -74,10 +75,10 @@ enum Effect<'a> {
 }
 
 impl Chain {
-    pub(crate) fn new(filters: &[Filter], registry: &mut Registry) -> Self {
+    pub(crate) fn new(filters: &Filters, registry: &mut Registry) -> Self {
         registry.keeps_case |= filters.iter().any(|filter| matches!(filter, Filter::Dialect(Dialect::Nginx)));
-        let linked = filters.iter().map(|filter| {
-            let backend = match filter {
+        let linked = filters.shared().iter().map(|filter| {
+            let backend = match &**filter {
                 Filter::ExternalAuth(auth) => Some(&auth.backend),
                 Filter::ErrorPages(pages) => Some(&pages.backend),
                 Filter::Mirror { backend, .. } | Filter::Fallback { backend, .. } => Some(&**backend),
@@ -90,7 +91,7 @@ impl Chain {
 
     /// The filters that keep some clients out.
     pub(crate) fn guards(&self) -> impl Iterator<Item = &Filter> {
-        self.0.iter().map(|(filter, _)| filter).filter(|filter| filter.is_guard())
+        self.0.iter().map(|(filter, _)| &**filter).filter(|filter| filter.is_guard())
     }
 
     /// Returns the response if a filter gives one.
@@ -103,6 +104,7 @@ impl Chain {
         let refuse_unless = |allowed: bool, status: StatusCode| (!allowed).then(|| response::status(status));
         let (mut preserves_method, mut counted) = (false, &Source::Client);
         for (filter, upstream) in &self.0 {
+            let filter: &Filter = filter;
             coracle_tasks::budget::checkpoint();
             let clients = &exchange.outgoing.clients;
             let response = match filter {
@@ -211,7 +213,7 @@ impl Chain {
                     None
                 }
                 Filter::HashBy(template) => {
-                    effects.key = Some(external_auth::expand(template, exchange));
+                    effects.key = external_auth::expand(template, exchange);
                     None
                 }
                 Filter::Mirror { numerator, denominator, body_max, .. } => {

@@ -57,8 +57,11 @@ fn rewrite(change: &PathChange, replaced: Option<String>, exchange: &mut Exchang
     let request = &mut exchange.outgoing;
     let is_replaced = match change {
         PathChange::Regex { replacement, whole: true, .. } if replacement.starts_with("http") => {
-            let location = with_query(replaced.as_deref()?, &request.target);
-            return Some(response::redirect(StatusCode::FOUND, &location));
+            let location = replaced?;
+            if location.len() > MAX_RESULT {
+                return Some(response::status(StatusCode::URI_TOO_LONG));
+            }
+            return Some(response::redirect(StatusCode::FOUND, &with_query(&location, &request.target)));
         }
         PathChange::Regex { whole, .. } => !whole && replaced.is_some(),
         other => matches!(other, PathChange::Full(_)) && request.dialect == Some(Dialect::Traefik),
@@ -139,6 +142,10 @@ fn expand_decoded(groups: &Captures<'_>, template: &str, steps: &mut Steps) -> R
         }
         text.extend([group.as_str(), rest]);
         is_query |= rest.contains('?');
+        // The callers refuse it.
+        if text.len() > MAX_RESULT {
+            break;
+        }
     }
     Ok(text)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Weak};
 
-use coracle_routes::filter::Filter;
+use coracle_routes::filter::{Filter, Filters};
 use coracle_routes::table::{self, Change};
 use coracle_routes::tls::Setting;
 use coracle_routes::withheld::Credentials;
@@ -118,7 +118,7 @@ impl Linker<'_> {
     }
 
     fn stream(&mut self, stream: &table::Stream) -> Stream {
-        let withheld: Box<[_]> = Credentials::of(&[], &stream.backends).withheld.into_iter().collect();
+        let withheld: Box<[_]> = Credentials::of(Filters::NONE, &stream.backends).withheld.into_iter().collect();
         Stream {
             terminate: stream.terminate,
             has_host: stream.host != table::Host::Any,
@@ -138,9 +138,10 @@ impl Linker<'_> {
             return linked;
         }
         let withheld: Box<[_]> = Credentials::of(&route.filters, &route.backends).withheld.into_iter().collect();
-        let closed = [Filter::Respond(StatusCode::SERVICE_UNAVAILABLE)];
-        let (filters, backends) =
-            if withheld.is_empty() { (&route.filters[..], &route.backends[..]) } else { (&closed[..], &[][..]) };
+        let closed =
+            (!withheld.is_empty()).then(|| Filters::from_iter([Filter::Respond(StatusCode::SERVICE_UNAVAILABLE)]));
+        let filters = closed.as_ref().unwrap_or(&route.filters);
+        let backends = if withheld.is_empty() { &route.backends[..] } else { &[][..] };
         self.linked.has_withheld_routes |= !withheld.is_empty();
         let linked = Arc::new(Route {
             withheld,

@@ -134,7 +134,7 @@ fn wildcard(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use coracle_routes::table::{Certificate, Name};
+    use coracle_routes::table::{Certificate, Name, Pem};
 
     use super::*;
 
@@ -142,7 +142,7 @@ mod tests {
     fn the_store_of_another_namespace_replaces_only_a_self_signed_certificate() {
         let mut router = Router::default();
         let mut offer = |slot| {
-            let pem = Certificate { secret: Name::default(), chain: Vec::new(), key: Vec::new() };
+            let pem = Certificate { secret: Name::default(), chain: Pem::default(), key: Pem::default() };
             let identity = Arc::new(Identity::new(Arc::new(pem)));
             Arc::make_mut(&mut router.tls).insert(slot, Setting::Identity(identity.clone()));
             let served = router.terms(443, "a.test", Vec::new(), None).identities;

@@ -12,8 +12,8 @@ fn header(name: &'static str, value: &'static str) -> Vec<(HeaderName, HeaderVal
     vec![(HeaderName::from_static(name), HeaderValue::from_static(value))]
 }
 
-fn external(refusal: Refusal) -> Route {
-    route(vec![Filter::ExternalAuth(Box::new(ExternalAuth {
+fn external_auth(refusal: Refusal) -> ExternalAuth {
+    ExternalAuth {
         backend: backend("auth"),
         host: HeaderValue::from_static("auth.test"),
         path_and_query: "/verify?host=$host".into(),
@@ -22,7 +22,15 @@ fn external(refusal: Refusal) -> Route {
         response_headers: ["x-backend", "x-user"].map(HeaderName::from_static).into(),
         refusal,
         options: Default::default(),
-    }))])
+    }
+}
+
+fn protected(auth: ExternalAuth) -> Route {
+    route(vec![Filter::ExternalAuth(Box::new(auth))])
+}
+
+fn external(refusal: Refusal) -> Route {
+    protected(external_auth(refusal))
 }
 
 #[tokio::test]
@@ -38,7 +46,7 @@ async fn headers_host_and_path_are_changed_but_not_the_framing() {
         Filter::RewritePath(PathChange::Strip(vec!["/app".into()])),
     ];
     let stage =
-        Stage::new(Route { backends: vec![Backend { filters: own, ..backend("web") }], ..route(filters) }).await;
+        Stage::new(Route { backends: vec![Backend { filters: own.into(), ..backend("web") }], ..route(filters) }).await;
     let response = stage.send("PUT /app/x?q", "Old: 1\r\nSet: 1\r\nAdd: first\r\nContent-Length: 2\r\n\r\nhi").await;
     check(&response, 200, &["PUT /x?q ", "\nhost=inner\n", "prefix=/app\n", "forwarded-host=shop.test\n", "body=hi."]);
     check(
@@ -153,6 +161,24 @@ async fn an_external_server_decides_and_its_absence_refuses() {
 }
 
 #[tokio::test]
+async fn variables_cannot_multiply_a_long_request() {
+    let (stage, auth) = (Stage::new(route(vec![])).await, Server::start("auth", None).await);
+    stage.endpoints("auth", &[auth.address]);
+    let request = format!("GET /?{}", "a".repeat(10_000));
+
+    let mut with_headers = external_auth(Refusal::Forward);
+    with_headers.options.set = Vec::from_iter((0..30).map(|it| (format!("x-{it}").parse().unwrap(), "$args".into())));
+    stage.rules(vec![rule("", protected(with_headers))]);
+    check(&stage.send(&request, "\r\n").await, 500, &[]);
+    assert_eq!(auth.seen.lock().begun, 0);
+
+    let sign_in = Some(format!("https://login.test/?{}", "$args".repeat(30)));
+    stage.rules(vec![rule("", external(Refusal::Status { sign_in }))]);
+    check(&stage.send("GET /?a", "X-Status: 401\r\n\r\n").await, 302, &[]);
+    check(&stage.send(&request, "X-Status: 401\r\n\r\n").await, 414, &[]);
+}
+
+#[tokio::test]
 async fn cors_responds_to_preflights_and_marks_responses() {
     let list = |member: &str| vec![member.to_owned()];
     let (origins, methods, headers, expose) = (list("https://*.test"), list("*"), list("a"), list("b"));
@@ -192,10 +218,7 @@ async fn mirrors_get_copies_and_cannot_delay_the_original() {
 
 #[tokio::test]
 async fn a_forwarded_refusal_of_head_has_no_body() {
-    let mut protected = external(Refusal::Forward);
-    if let Filter::ExternalAuth(auth) = &mut protected.filters[0] {
-        auth.method = Some(http::Method::GET);
-    }
+    let protected = protected(ExternalAuth { method: Some(http::Method::GET), ..external_auth(Refusal::Forward) });
     let (stage, auth) = (Stage::new(protected).await, Server::start("auth", None).await);
     stage.endpoints("auth", &[auth.address]);
     let mut client = Http2::new(stage.connect().await).await;

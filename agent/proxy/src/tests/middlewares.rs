@@ -32,7 +32,7 @@ fn compiled(specs: &[Value]) -> Vec<Filter> {
     let annotations = json!({"traefik.ingress.kubernetes.io/router.middlewares": names.join(",")});
     put(Kind::Ingress, "web", annotations, json!({"ingressClassName": "traefik", "defaultBackend": backend}));
     let table = coracle_routes::compile(&objects, &coracle_routes::Options::default()).table;
-    table.ports[&80].sites[0].hosts[0].rules[0].route.filters.clone()
+    table.ports[&80].sites[0].hosts[0].rules[0].route.filters.to_vec()
 }
 
 async fn behind(specs: &[Value]) -> (Stage, Server) {

@@ -28,7 +28,8 @@ fn proxy(port: u16, protocol: &str, kind: Kind, gateways: &[(&str, &str)]) -> Pr
     );
     for (namespace, host) in gateways {
         let pem = certificate(&["shop.test"]);
-        let data = json!({"tls.crt": BASE64_STANDARD.encode(&pem.chain), "tls.key": BASE64_STANDARD.encode(&pem.key)});
+        let data =
+            json!({"tls.crt": BASE64_STANDARD.encode(&pem.chain[..]), "tls.key": BASE64_STANDARD.encode(&pem.key[..])});
         put(objects, Kind::Secret, namespace, json!({"data": data}));
         let tls = json!({"certificateRefs": [{"name": "x"}]});
         let listener = json!({"name": "l", "port": port, "protocol": protocol, "hostname": host, "tls": tls});

@@ -48,7 +48,7 @@ impl Node {
     }
 
     fn serves(&self, certificate: &Certificate, has_key: bool, rules: Vec<Rule>) {
-        let key = if has_key { certificate.key.clone() } else { Vec::new() };
+        let key = if has_key { certificate.key.clone() } else { Default::default() };
         let certificates = vec![Arc::new(Certificate { key, ..certificate.clone() })];
         self.stage.sites(true, vec![Site { certificates, ..site(Host::Any, rules) }]);
     }
@@ -142,7 +142,7 @@ async fn a_link_avoids_a_port_that_a_plain_stream_has_taken() {
     let listen = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let (of_entry, of_holder, of_stream) = (listen(), listen(), listen());
     let [address, secure, plain] = [&of_entry, &of_holder, &of_stream].map(|it| it.local_addr().unwrap());
-    for (node, key) in [(&entry, Vec::new()), (&holder, shop.key.clone())] {
+    for (node, key) in [(&entry, Default::default()), (&holder, shop.key.clone())] {
         let certificates = vec![Arc::new(Certificate { key, ..Certificate::clone(&shop) })];
         let stream = Stream {
             tcp: Tcp { is_plain: true, ..Tcp::default() },

@@ -60,7 +60,7 @@ pub fn backend(service: &str) -> Backend {
         protocol: Protocol::Http1,
         reuse: Reuse::Shared,
         tls: None,
-        filters: Vec::new(),
+        filters: Default::default(),
     }
 }
 
@@ -70,7 +70,7 @@ pub fn origin() -> Arc<Origin> {
 
 /// A route to the Service `web`.
 pub fn route(filters: Vec<Filter>) -> Route {
-    let (origin, backends) = (origin(), vec![backend("web")]);
+    let (origin, filters, backends) = (origin(), filters.into(), vec![backend("web")]);
     Route { origin, filters, backends, timeouts: Timeouts::default(), retry: None, affinity: None, label: None }
 }
 
@@ -412,7 +412,8 @@ pub fn certificate(names: &[&str]) -> Arc<Certificate> {
     }));
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let chain = params.self_signed(&key).unwrap().pem().into_bytes();
-    Arc::new(Certificate { secret: Name::default(), chain, key: key.serialize_pem().into_bytes() })
+    let [chain, key] = [chain, key.serialize_pem().into_bytes()].map(coracle_routes::table::Pem::new);
+    Arc::new(Certificate { secret: Name::default(), chain, key })
 }
 
 pub fn acceptor(certificate: &Certificate) -> TlsAcceptor {

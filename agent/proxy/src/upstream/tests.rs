@@ -325,11 +325,11 @@ async fn a_default_skips_verification_only_on_a_private_path() {
         ("192.168.1.2", "203.0.113.7", &[], false),
         ("203.0.113.2", "203.0.113.7", &[], false),
         ("2001:db8::2", "2001:db8:0:1::7", &[], false),
-        ("192.168.1.2", "203.0.113.7", &own.chain, true),
+        ("192.168.1.2", "203.0.113.7", &own.chain[..], true),
     ] {
         let settings = BackendTls {
             server_name: "shop.test".to_owned(),
-            trust: Trust::UnlessPrivate(roots.to_vec()),
+            trust: Trust::UnlessPrivate(coracle_routes::table::Pem::new(roots.to_vec())),
             subject_alt_names: Vec::new(),
             client_certificate: None,
         };

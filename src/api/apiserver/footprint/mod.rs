@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | here | which account a write is charged to; refusals |
 //! | `weight` | what one object counts |
+//! | `derived` | what a route or a certificate adds to the total |
 //! | `account` | when an account is full, and when it is counted again |
 //! | `census` | counting in the store; the limit |
 //! | `finished` | deleting finished pods to make room |
@@ -17,6 +18,7 @@
 
 mod account;
 mod census;
+mod derived;
 mod finished;
 #[cfg(test)]
 mod finished_tests;
@@ -138,11 +140,12 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
     }
     let weight = form.weigh(value).saturating_sub(stored.map_or(Weight::ZERO, |stored| form.weigh(stored)));
     let is_small = SMALL_GROWTH.covers(weight);
-    if weight == Weight::ZERO || (is_small && call.identity.is_control_loop()) {
+    let with_derived = weight + Weight { memory: derived::growth(resource, value, stored), stored: 0 };
+    if with_derived == Weight::ZERO || (SMALL_GROWTH.covers(with_derived) && call.identity.is_control_loop()) {
         return Ok(());
     }
     let created = stored.is_none().then_some(value);
-    let Some(scope) = scope else { return total::charge(call, weight, created, dry_run).await };
+    let Some(scope) = scope else { return total::charge(call, with_derived, created, dry_run).await };
     let ceiling = match stored {
         None => Ceiling::Limit,
         Some(_) if is_small || is_report(call) => Ceiling::Double,
@@ -152,7 +155,7 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
     let may_reclaim = call.identity.user().as_node().is_none();
     let growth = Growth { weight, ceiling, is_dry_run: dry_run, may_reclaim };
     charge_namespace(call, scope, growth, created).await?;
-    total::charge(call, weight, created, dry_run).await
+    total::charge(call, with_derived, created, dry_run).await
 }
 
 async fn charge_namespace(call: &Call<'_>, scope: Scope, growth: Growth, created: Option<&[u8]>) -> Result<(), Status> {

@@ -9,7 +9,7 @@ mod reclaim;
 use super::account::{self, SMALL_GROWTH};
 use super::census::{self, OVERRIDES, SYSTEM};
 use super::weight::{Form, Weight, around_managed_fields};
-use super::{FINDING_TTL, expires, is_report};
+use super::{FINDING_TTL, derived, expires, is_report};
 use crate::kinds::resources::Resource;
 use crate::routing::call::Call;
 use crate::service::ApiServer;
@@ -355,7 +355,7 @@ impl Scale {
         match Form::of(resource) {
             _ if expires(resource) => 0,
             form if form.is_finished_pod(json) => cached_weight(&mut self.0, namespace, json),
-            form => cost(resource, form.weigh(json)),
+            form => cost(resource, form.weigh(json)) + derived::weigh(resource, json),
         }
     }
 }
@@ -451,6 +451,35 @@ mod tests {
         assert_eq!(h.send_as(&ann, "PATCH", &format!("{LIMITS}/{OVERRIDES}"), &MERGE, raised).await.0, 200);
         tokio::time::advance(LIMIT_TTL).await;
         assert_eq!(h.post(&accounts("quiet"), object(0)).await.0, 201);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ingresses_and_their_certificates_fill_the_total_and_can_then_be_renewed_and_deleted() {
+        let h = small_cluster().await;
+        let (secrets, ingresses) =
+            ("/api/v1/namespaces/a/secrets", "/apis/networking.k8s.io/v1/namespaces/a/ingresses");
+        let data = |length: usize| json!({"tls.crt": "A".repeat(length), "tls.key": "A".repeat(2400)});
+        let mut created = 0;
+        loop {
+            let metadata = json!({"name": format!("o{created}")});
+            let spec = json!({"rules": [{"host": format!("o{created}.test")}]});
+            if h.post(secrets, json!({"metadata": metadata, "data": data(4400)})).await.0 != 201
+                || h.post(ingresses, json!({"metadata": metadata, "spec": spec})).await.0 != 201
+            {
+                break;
+            }
+            created += 1;
+            assert!(created < 200);
+        }
+        assert!(created > 80, "{created}");
+
+        store_pods(&h, "Pending").await;
+        let ann = Identity::in_process("ann", &[]);
+        for (length, expected) in [(8000, 200), (100_000, 403)] {
+            let patch = json!({"data": data(length)});
+            assert_eq!(h.send_as(&ann, "PATCH", &format!("{secrets}/o0"), &MERGE, patch).await.0, expected);
+        }
+        assert_eq!(h.send_as(&ann, "DELETE", &format!("{ingresses}/o0"), &[], Value::Null).await.0, 200);
     }
 
     #[tokio::test(start_paused = true)]

@@ -149,6 +149,8 @@ pub struct Watcher {
     client: Client,
     target: Target,
     state: State,
+    /// See [`Watcher::without_lists`].
+    has_lists: bool,
     /// Objects in one response of a list.
     limit: u32,
     backoff: Backoff,
@@ -224,6 +226,7 @@ impl Watcher {
             client,
             target,
             state: State::List,
+            has_lists: true,
             limit: PAGE_OBJECTS,
             backoff,
             retry_at: None,
@@ -233,6 +236,13 @@ impl Watcher {
             is_mid_revision: false,
             versions: Versions::default(),
         }
+    }
+
+    /// Follows only changes, for a reader that fetches few objects of a large collection. [`Event::Synced`] then means that all
+    /// later changes will be reported, and that earlier ones may have been missed.
+    #[must_use]
+    pub fn without_lists(self) -> Self {
+        Self { has_lists: false, ..self }
     }
 
     /// Yields an [`Event::Synced`] without a list as soon as all changes up to `revision` have been handed out.
@@ -280,7 +290,9 @@ impl Watcher {
                 let delay = self.backoff.delay().max(error.retry_after());
                 self.retry_at = Some(Instant::now() + delay);
                 self.state = match std::mem::replace(&mut self.state, State::List) {
-                    State::Watching { revision, .. } | State::Idle { revision } if !error.needs_list() => {
+                    State::Watching { revision, .. } | State::Idle { revision }
+                        if self.has_lists && !error.needs_list() =>
+                    {
                         State::Idle { revision }
                     }
                     // A server ends a response after a minute, which a slow link or consumer would exceed each time.
@@ -304,6 +316,10 @@ impl Watcher {
     /// One request or one chunk. Cancel safe: state changes only after the await.
     async fn step(&mut self) -> Result<(), WatchError> {
         match &mut self.state {
+            State::List if !self.has_lists => {
+                self.state = State::Idle { revision: String::new() };
+                Ok(())
+            }
             State::List => {
                 let mut scan = Box::new(self.client.scan(self.target.clone()));
                 scan.limit = self.limit;
@@ -345,7 +361,10 @@ impl Watcher {
                 let is_metered = self.client.cost == ByteCost::Metered;
                 let seconds =
                     rand::random_range(if is_metered { METERED_WATCH_SECONDS } else { WATCH_SECONDS }).to_string();
+                let begins_now = !self.has_lists && revision.is_empty();
                 let uri = self.target.uri(&[
+                    ("sendInitialEvents", if begins_now { "false" } else { "" }),
+                    ("resourceVersionMatch", if begins_now { "NotOlderThan" } else { "" }),
                     ("watch", "true"),
                     ("allowWatchBookmarks", if is_metered { "" } else { "true" }),
                     ("resourceVersion", &revision),
@@ -355,6 +374,7 @@ impl Watcher {
                 let (mut head, body) = get(&self.client, &uri, accept).await?.into_parts();
                 self.bookmarks = head.extensions.remove();
                 self.request_bookmark();
+                self.ready.extend(begins_now.then_some(Event::Synced));
                 let (buffer, since) = (BytesMut::new(), Instant::now());
                 self.state = State::Watching { revision, body, buffer, since, has_events: false };
                 Ok(())
@@ -510,6 +530,16 @@ mod tests {
         for (request, part) in requests.iter().zip(expected) {
             assert!(request.contains("fieldSelector=spec.nodeName%3Da") && request.contains(part), "{request} {part}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn without_lists_each_gap_in_the_changes_is_announced() {
+        let event = (200, format!("{{\"type\":\"MODIFIED\",\"object\":{A}}}\n"));
+        let (client, requests) = scripted(vec![event.clone(), event.clone(), (500, String::new()), event]);
+        let mut watcher = Watcher::new(client, Target::all("/p")).without_lists();
+        assert_eq!(take(&mut watcher, 5).await, ["synced", "+n/a", "+n/a", "synced", "+n/a"]);
+        let begins_now = Vec::from_iter(requests.lock().iter().map(|uri| uri.contains("sendInitialEvents=false")));
+        assert_eq!(begins_now, [true, false, false, true]);
     }
 
     #[tokio::test(start_paused = true)]

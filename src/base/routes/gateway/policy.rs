@@ -139,7 +139,7 @@ fn parse(objects: &Objects, name: &Name, object: &Value) -> Parsed {
         (_, Some(fault)) if roots.is_empty() => Err(Fault::new("NoValidCACertificate", fault.message.clone())),
         // The API requires connections to fail while any reference is invalid.
         (_, Some(fault)) => invalid(&fault.message),
-        ("", None) if !roots.is_empty() => Ok(Trust::Roots(roots)),
+        ("", None) if !roots.is_empty() => Ok(Trust::Roots(crate::table::pem(roots))),
         ("System", None) => Ok(Trust::System),
         _ => invalid("spec.validation: set caCertificateRefs, or wellKnownCACertificates to System"),
     };

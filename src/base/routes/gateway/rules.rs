@@ -15,7 +15,7 @@ use super::policy::{self, Policies};
 use super::{filters, matches, reference};
 use crate::builder::{Builder, Precedence};
 use crate::closing::{self, Form};
-use crate::filter::Filter;
+use crate::filter::{Filter, Filters};
 use crate::ingress::Extensions;
 use crate::message::Message;
 use crate::objects::Kind;
@@ -93,7 +93,7 @@ impl Compiler<'_, '_> {
             }
         }
         let all_invalid = !specs.is_empty() && self.output.invalid.len() == specs.len();
-        let is_closed = |(_, rule): &(Precedence, Rule)| matches!(rule.route.filters[..], [Filter::Respond(_)]);
+        let is_closed = |(_, rule): &(Precedence, Rule)| matches!(rule.route.filters.shared(), [only] if matches!(**only, Filter::Respond(_)));
         self.output.is_void = all_invalid && self.output.rules.iter().all(is_closed);
         self.output
     }
@@ -159,7 +159,7 @@ impl Compiler<'_, '_> {
         Route::closed(self.origin, StatusCode::INTERNAL_SERVER_ERROR)
     }
 
-    fn filters(&mut self, list: &[api::Filter<'_>], prefix: Option<&str>) -> Result<Vec<Filter>, Fault> {
+    fn filters(&mut self, list: &[api::Filter<'_>], prefix: Option<&str>) -> Result<Filters, Fault> {
         let mut compiled = Vec::new();
         for filter in list {
             match filter.kind {
@@ -185,7 +185,7 @@ impl Compiler<'_, '_> {
         }
         // A redirect ends the request, and the other filters must apply to it too.
         compiled.order_by_key(|filter| matches!(filter, Filter::Redirect(_)));
-        Ok(compiled)
+        Ok(compiled.into())
     }
 
     fn extension(&mut self, reference: &Reference<'_>) -> Result<Vec<Filter>, Fault> {
@@ -220,7 +220,7 @@ impl Compiler<'_, '_> {
             protocol: Protocol::Http1,
             reuse: Reuse::Shared,
             tls: None,
-            filters: Vec::new(),
+            filters: Filters::default(),
         };
         if let Err(fault) = self.connect(reference, &mut backend) {
             self.output.unresolved.push(fault);

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::settings::BackendTrust;
 use crate::builder::Builder;
 use crate::excerpts::Omission;
-use crate::filter::{AuthOptions, ExternalAuth, Refusal};
+use crate::filter::{AuthOptions, ExternalAuth, Filters, Refusal};
 use crate::message::Message;
 use crate::objects::{Kind, Objects};
 use crate::resolve;
@@ -191,7 +191,7 @@ pub(super) fn external_auth(
             protocol: Protocol::Http1,
             reuse: Reuse::Shared,
             tls,
-            filters: Vec::new(),
+            filters: Filters::default(),
         },
         host: HeaderValue::from_str(authority.as_str()).map_err(|_| invalid())?,
         path_and_query: uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path())),

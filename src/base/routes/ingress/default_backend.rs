@@ -51,6 +51,6 @@ impl DefaultBackend {
                 ("x-service-port", port.unwrap_or_default()),
             ],
         };
-        route.filters.insert(0, Filter::ErrorPages(Box::new(pages)));
+        route.filters.push_front(Filter::ErrorPages(Box::new(pages)));
     }
 }

@@ -20,10 +20,10 @@ use crate::builder::{Builder, Listener, Precedence};
 use crate::closing::Form;
 use crate::cluster::EntryPoint;
 use crate::cluster::telemetry::{self, INGRESS, RouteLabel};
-use crate::filter::{Dialect, Filter, Refusal};
+use crate::filter::{Dialect, Filter, Filters, Refusal};
 use crate::incremental::inputs::Input;
 use crate::is_ingress_port;
-use crate::table::{Host, Match, Origin, PathMatch, Route, Rule, Stream, Trust};
+use crate::table::{Host, Match, Origin, PathMatch, Pem, Route, Rule, Stream, Trust};
 
 /// cert-manager's solvers respond below it, before the host has a certificate.
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
@@ -136,16 +136,16 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         }
         self.reserve(drafts.len() * ports.len())?;
 
+        let common = [&settings.filters, &settings.late_filters].map(|list| Filters::from_iter(list.iter().cloned()));
         let mut routes = Vec::new();
         for draft in &drafts {
-            let mut route = self.route(&origin, &settings, draft);
+            let mut route = self.route(&origin, &settings, &common, draft);
             if self.builder.objects.cluster().labels_routes {
                 route.label = draft.label(&origin, ports.len() > 1).map(Arc::new);
             }
             let cookie = route.affinity.as_ref().map_or(0, |it| it.cookie.len() + it.attributes.len());
             self.builder.reserve_bytes(cookie + draft.matching.matches.size())?;
             self.findings.trim();
-            route.filters.shrink_to_fit();
             routes.push(Arc::new(route));
         }
         let streams =
@@ -246,11 +246,12 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
     /// The route behind the Middlewares of an entry point.
     fn behind(&mut self, entry: &EntryPoint, route: &Arc<Route>, passthrough: bool) -> Arc<Route> {
         let first = if self.findings.closed.is_empty() { entry::filters(self.builder, entry) } else { Ok(Vec::new()) };
-        let Some(mut filters) = self.findings.required(first).filter(|it| !it.is_empty()) else { return route.clone() };
+        let Some(filters) = self.findings.required(first).filter(|it| !it.is_empty()) else { return route.clone() };
         if passthrough && entry.tls && filters.iter().any(Filter::is_guard) {
             self.findings.close(format!("{NGINX}ssl-passthrough would bypass the Middlewares of {}", entry.name));
         }
-        filters.extend_from_slice(&route.filters);
+        let mut filters = Filters::from(filters);
+        filters.append(&route.filters);
         Arc::new(Route { filters, ..Route::clone(route) })
     }
 
@@ -340,7 +341,14 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         self.builder.reserve(rules + tls_hosts.count())
     }
 
-    fn route(&mut self, origin: &Arc<Origin>, settings: &Settings, draft: &Draft<'_>) -> Route {
+    /// `early` and `late` are the filters of `settings`.
+    fn route(
+        &mut self,
+        origin: &Arc<Origin>,
+        settings: &Settings,
+        [early, late]: &[Filters; 2],
+        draft: &Draft<'_>,
+    ) -> Route {
         let redirects = match settings.https_redirect {
             HttpsRedirect::Never => false,
             _ if draft.path.starts_with(CHALLENGE_PATH) => false,
@@ -368,12 +376,13 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
             "traefik" => Some(Filter::Dialect(Dialect::Traefik)),
             _ => None,
         });
-        route.filters.extend(settings.filters.iter().cloned());
+        route.filters.append(early);
         if let Some(pending) = &settings.external_auth {
             let auth = self.external_auth(pending, &draft.host);
             route.filters.extend(self.findings.required(auth));
         }
-        route.filters.extend(settings.late_filters.iter().cloned().chain(draft.matching.rewrite.clone()));
+        route.filters.append(late);
+        route.filters.extend(draft.matching.rewrite.clone());
         match backend::resolve(self.builder, self.ingress, settings, backend, &mut route.timeouts, self.findings) {
             Ok(resolved) => {
                 let cookie = settings.cookie.as_ref().or(resolved.cookie);
@@ -409,7 +418,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
             if super::transport::may_skip_verification(self.builder.objects, "the server of auth-url", findings) {
                 let is_outside = auth.backend.target.as_ref().is_some_and(crate::resolve::is_outside_cluster);
                 Arc::make_mut(tls).trust =
-                    if is_outside { Trust::UnlessPrivate(Vec::new()) } else { Trust::Unverified };
+                    if is_outside { Trust::UnlessPrivate(Pem::default()) } else { Trust::Unverified };
             }
         }
         if self.ingress.class == "nginx" {

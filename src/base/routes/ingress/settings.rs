@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 use super::default_backend::DefaultBackend;
 use crate::filter::{Filter, Redirect};
-use crate::table::{Affinity, BackendTls, Certificate, Protocol, Retry, Reuse, Timeouts, Trust};
+use crate::table::{Affinity, BackendTls, Certificate, Protocol, Retry, Reuse, Timeouts, Trust, pem};
 
 /// The treatment of all paths of an Ingress.
 #[derive(Default)]
@@ -93,9 +93,9 @@ impl BackendTrust {
         BackendTls {
             server_name: self.server_name.unwrap_or_else(|| default_name.to_owned()),
             trust: match (self.is_unverified, self.needs_private_path) {
-                (true, true) => Trust::UnlessPrivate(self.roots.unwrap_or_default()),
+                (true, true) => Trust::UnlessPrivate(pem(self.roots.unwrap_or_default())),
                 (true, false) => Trust::Unverified,
-                (false, _) => self.roots.map_or(Trust::System, Trust::Roots),
+                (false, _) => self.roots.map(pem).map_or(Trust::System, Trust::Roots),
             },
             subject_alt_names: self.names,
             client_certificate: self.client_certificate,

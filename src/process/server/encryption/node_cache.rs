@@ -20,21 +20,20 @@ pub fn seal(keys: LiveKeys, cluster_key: Arc<ClusterKey>) -> Arc<dyn Seal> {
 }
 
 impl Seal for NodeCache {
-    fn seal(&self, name: &str, plain: &[u8]) -> io::Result<Vec<u8>> {
+    fn seal(&self, name: &str, plain: Vec<u8>) -> io::Result<Vec<u8>> {
         let keys = self.keys.current();
         let sealed = match keys.data.active() {
-            Some(_) => keys.data.encrypt(name.as_bytes(), &Bytes::copy_from_slice(plain)).map(Vec::from),
-            None => self.cluster_key.seal(name, plain),
+            Some(_) => keys.data.encrypt(name.as_bytes(), &Bytes::from(plain)).map(Vec::from),
+            None => self.cluster_key.seal(name, &plain),
         };
         sealed.map_err(io::Error::other)
     }
 
-    fn open(&self, name: &str, sealed: &[u8]) -> Option<Vec<u8>> {
-        match key_of(sealed) {
-            Some(_) => {
-                self.keys.current().data.decrypt(name.as_bytes(), &Bytes::copy_from_slice(sealed)).ok().map(Vec::from)
-            }
-            None => self.cluster_key.open(name, sealed).ok(),
+    fn open(&self, name: &str, sealed: Vec<u8>) -> Option<Vec<u8>> {
+        if key_of(&sealed).is_some() {
+            self.keys.current().data.decrypt(name.as_bytes(), &Bytes::from(sealed)).ok().map(Vec::from)
+        } else {
+            self.cluster_key.open(name, &sealed).ok()
         }
     }
 }

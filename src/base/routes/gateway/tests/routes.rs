@@ -165,7 +165,8 @@ fn filters_and_timeouts_reach_the_table() {
         json!({"matches": [{"path": {"value": "/old/"}}], "filters": filters, "timeouts": {"request": "1m500ms"}});
     world.route(Kind::HttpRoute, "a/r", json!({"rules": [rule]}));
     let route = world.rules()[0].route.clone();
-    let [Filter::Mirror { numerator: 20, denominator: 100, .. }, Filter::Redirect(redirect)] = &route.filters[..]
+    let [Filter::Mirror { numerator: 20, denominator: 100, .. }, Filter::Redirect(redirect)] =
+        &route.filters.to_vec()[..]
     else {
         panic!("{:?}", route.filters)
     };
@@ -240,7 +241,7 @@ fn a_middleware_guards_its_rule_and_a_missing_one_closes_it() {
     let users = STANDARD.encode("ada:{SHA}qUqP5cyxm6YcTAhz05Hph5gvu9M=");
     world.put(Kind::Secret, "a/users", json!({"data": {"users": users}}));
     assert_eq!(world.route_status("a/r"), "");
-    assert!(matches!(world.rules()[0].route.filters[..], [Filter::BasicAuth(_)]));
+    assert!(matches!(world.rules()[0].route.filters.to_vec()[..], [Filter::BasicAuth(_)]));
 
     let secret = crate::table::Origin { kind: Kind::Secret, name: named("a/users") };
     let sent =

@@ -8,7 +8,7 @@ use super::services::Resolver;
 use super::{Document, Parsed, open, syntax};
 use crate::builder::Precedence;
 use crate::cluster::telemetry::{self, CRD, RouteLabel};
-use crate::filter::{Dialect, Filter};
+use crate::filter::{Dialect, Filter, Filters};
 use crate::ingress::settings::Settings;
 use crate::ingress::{entry, outpost, paths};
 use crate::table::{Host, Match, PathMatch, Priority, Route, Rule};
@@ -45,11 +45,10 @@ pub(super) fn add(mut resolver: Resolver<'_, '_>, document: &Document<'_>, parse
             continue;
         }
         builder.reserve_bytes(size.unwrap_or_default())?;
-        let served = route.clone().and_then(|mut route| {
-            let mut filters = vec![Filter::Dialect(Dialect::Traefik)];
-            filters.append(&mut findings.required(entry::filters(builder, entry))?);
-            filters.append(&mut route.filters);
-            filters.shrink_to_fit();
+        let served = route.clone().and_then(|route| {
+            let mut filters = Filters::from_iter([Filter::Dialect(Dialect::Traefik)]);
+            filters.extend(findings.required(entry::filters(builder, entry))?);
+            filters.append(&route.filters);
             Some(Arc::new(Route { filters, ..route }))
         });
         for host in &parsed.hosts {

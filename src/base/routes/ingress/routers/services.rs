@@ -7,7 +7,7 @@ use super::api::{self, Failover, Link, Router, Service, StickyCookie, TraefikSer
 use super::{check_reference, follow};
 use crate::builder::Builder;
 use crate::cluster::telemetry;
-use crate::filter::Filter;
+use crate::filter::{Filter, Filters};
 use crate::ingress::annotations::Findings;
 use crate::ingress::middleware::{Middleware, Middlewares, STEPS_MAX};
 use crate::ingress::settings::{self, Cookie, Settings};
@@ -52,13 +52,13 @@ impl<'r, 'b> Resolver<'r, 'b> {
         backends
     }
 
-    pub(super) fn filters(&mut self, user: &str, namespace: &str, links: &[Link<'_>]) -> Vec<Filter> {
+    pub(super) fn filters(&mut self, user: &str, namespace: &str, links: &[Link<'_>]) -> Filters {
         for middleware in
             self.findings.required(middlewares(self.builder.objects, user, namespace, links)).unwrap_or_default()
         {
             steps::add(self.builder, &middleware, &mut self.settings, self.findings);
         }
-        std::mem::take(&mut self.settings.late_filters)
+        std::mem::take(&mut self.settings.late_filters).into()
     }
 
     fn weighted(&mut self, namespace: &str, all: &[Service<'_>], share: u32) -> Result<Vec<Backend>, Message> {
@@ -108,7 +108,7 @@ impl<'r, 'b> Resolver<'r, 'b> {
             protocol: Protocol::Http1,
             reuse: Reuse::Shared,
             tls: None,
-            filters: vec![own],
+            filters: vec![own].into(),
         }])
     }
 
@@ -167,7 +167,7 @@ impl<'r, 'b> Resolver<'r, 'b> {
                     body_max,
                     backend: Box::new(copy),
                 };
-                backends.iter_mut().for_each(|backend| backend.filters.insert(0, filter.clone()));
+                backends.iter_mut().for_each(|backend| backend.filters.push_front(filter.clone()));
             }
         }
         (self.settings.timeouts, self.settings.cookie) = kept;
@@ -209,7 +209,7 @@ impl<'r, 'b> Resolver<'r, 'b> {
             *dialed = found.number;
         }
         let mut filters = self.filters(namespace, &name.namespace, &service.middlewares);
-        filters.append(&mut backend.filters);
+        filters.append(&backend.filters);
         filters.extend((service.strategy == "hrw").then(|| Filter::HashBy("$remote_addr".to_owned())));
         let label = || telemetry::name(&format!("{name}-{}", service.port.unwrap_or(&Value::Null)), telemetry::CRD);
         Ok(Backend { filters, label: self.builder.objects.cluster().labels_routes.then(label), ..backend })

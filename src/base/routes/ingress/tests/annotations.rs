@@ -142,7 +142,7 @@ fn rewrites_use_the_groups_of_the_path() {
     let served = compile(ingress.clone());
     served.expect(&[("h.test/APP/a", "app"), ("h.test/apple", "404")]);
     let [Filter::RewritePath(PathChange::Regex { pattern, replacement, whole: true })] =
-        &served.route("h.test/app").filters[..]
+        &served.route("h.test/app").filters.to_vec()[..]
     else {
         panic!("no rewrite");
     };
@@ -171,7 +171,8 @@ fn rewrites_use_the_groups_of_the_path() {
 fn redirects_replace_the_variables_of_nginx() {
     let location = |ingress, url: &str| {
         let served = compile(ingress);
-        let Some(Filter::RedirectRegex { url: pattern, location, status }) = served.route(url).filters.first() else {
+        let Some(Filter::RedirectRegex { url: pattern, location, status }) = served.route(url).filters.iter().next()
+        else {
             return String::new();
         };
         let url = format!("http://{}?q", url.replace("h.test", "h.test:8080"));
@@ -204,7 +205,7 @@ fn restrictions_precede_authentication_and_apply_under_every_class() {
         Filter::RateLimit(rate),
         Filter::BasicAuth(basic),
         Filter::ExternalAuth(external),
-    ] = &served.route("h.test/").filters[..]
+    ] = &served.route("h.test/").filters.to_vec()[..]
     else {
         panic!("{}", served.problems("a/web"));
     };
@@ -227,7 +228,9 @@ fn the_host_variable_of_oauth2_proxy_is_that_of_an_exact_rule() {
     let protect =
         |ingress: Ingress| compile(ingress.nginx("auth-url", "https://$host/oauth2/auth").nginx("auth-signin", "/in"));
     let served = protect(web());
-    let [Filter::ExternalAuth(auth)] = &served.route("h.test/").filters[..] else { panic!("no authentication") };
+    let [Filter::ExternalAuth(auth)] = &served.route("h.test/").filters.to_vec()[..] else {
+        panic!("no authentication")
+    };
     assert_eq!(auth.backend.target, Some(Target::External { host: "h.test".into(), port: 443 }));
     let sign_in = Some("/in?rd=$scheme://$http_host$escaped_request_uri".into());
     assert_eq!(auth.refusal, Refusal::Status { sign_in });
@@ -242,7 +245,9 @@ fn sizes_timeouts_cors_and_affinity_reach_the_route() {
         ingress.nginx("proxy-read-timeout", "600").nginx("proxy-send-timeout", "2m").nginx("backend-protocol", "grpc");
     let served = compile(ingress.clone().nginx("session-cookie-max-age", "60"));
     let route = served.route("h.test/app");
-    let [Filter::Cors(cors), Filter::BodyLimit(0x1_4000_0000)] = &route.filters[..] else { panic!("{route:?}") };
+    let [Filter::Cors(cors), Filter::BodyLimit(0x1_4000_0000)] = &route.filters.to_vec()[..] else {
+        panic!("{route:?}")
+    };
     assert!(cors.origins == ["*"] && !cors.credentials, "any origin must not get credentials");
     assert_eq!(
         [route.timeouts.read, route.timeouts.send],
@@ -253,7 +258,23 @@ fn sizes_timeouts_cors_and_affinity_reach_the_route() {
     assert_eq!(route.backends[0].protocol, Protocol::Http2);
 
     let served = compile(ingress.nginx("cors-allow-origin", "https://a.test").nginx("proxy-body-size", "0"));
-    assert!(matches!(&served.route("h.test/app").filters[..], [Filter::Cors(cors)] if cors.credentials));
+    assert!(matches!(&served.route("h.test/app").filters.to_vec()[..], [Filter::Cors(cors)] if cors.credentials));
+}
+
+#[test]
+fn paths_hosts_and_ingresses_share_equal_filters() {
+    let mut cluster = Cluster::default();
+    let first = rule("a.test/x=web").and("Prefix", "a.test/y=web").and("Prefix", "b.test/=web");
+    for (name, ingress) in [("a/one", first), ("a/two", rule("c.test/=web"))] {
+        let ingress = ingress.nginx("enable-cors", "true").nginx("cors-allow-headers", &"a,".repeat(3000));
+        cluster.ingress(name, ingress.nginx("auth-url", "http://web/").nginx("auth-response-headers", "a,b"));
+    }
+    let served = cluster.compile();
+    let addresses = |url: &str| Vec::from_iter(served.route(url).filters.iter().map(std::ptr::from_ref));
+    assert_eq!(addresses("a.test/x").len(), 2);
+    for url in ["a.test/y", "b.test/", "c.test/"] {
+        assert_eq!(addresses(url), addresses("a.test/x"), "{url}");
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{Cluster, rule};
 use crate::cluster::services::{self, Balancer};
-use crate::filter::Filter;
+use crate::filter::Filters;
 use crate::{CONTROLLER, Kind, cluster};
 
 fn with(values: Value) -> Cluster {
@@ -39,7 +39,7 @@ fn default_middlewares_and_invalid_values_fail_closed() {
     let allow = |range| json!({"spec": {"ipAllowList": {"sourceRange": [range]}}});
     cluster.put(Kind::Middleware, "kube/system-lan", allow("0.0.0.0/0"));
     let served = cluster.put(Kind::Middleware, "kube-system/lan", allow("192.0.2.0/24")).compile();
-    let has_guard = |filters: &[Filter]| format!("{filters:?}").contains("192.0.2.0/24");
+    let has_guard = |filters: &Filters| format!("{filters:?}").contains("192.0.2.0/24");
     assert_eq!(["https://a.test/", "a.test/"].map(|url| has_guard(&served.route(url).filters)), [true, false]);
     cluster.ingress("b/web", rule("b.test/=web").nginx("ssl-passthrough", "true"));
     cluster.ingress("c/web", rule("c.test/=web").traefik("router.entrypoints", "Web"));

@@ -132,7 +132,7 @@ fn authentication_reads_the_secrets_of_the_middlewares_namespace() {
     cluster.put(Kind::Middleware, "b/sso", json!({"spec": {"forwardAuth": forward}}));
     let served = apply(&mut cluster, "b-file@kubernetescrd,b-plain@kubernetescrd,b-sso@kubernetescrd");
     let [Filter::BasicAuth(file), Filter::BasicAuth(plain), Filter::ExternalAuth(sso)] =
-        &served.route("h.test/admin").filters[..]
+        &served.route("h.test/admin").filters.to_vec()[..]
     else {
         panic!("{}", served.problems("a/admin"));
     };
@@ -147,7 +147,7 @@ fn authentication_reads_the_secrets_of_the_middlewares_namespace() {
 
 #[test]
 fn the_common_types_become_filters() {
-    let filters = |spec| with_spec(spec).route("h.test/admin").filters.clone();
+    let filters = |spec| with_spec(spec).route("h.test/admin").filters.to_vec();
     let redirect = filters(json!({"redirectScheme": {"scheme": "https", "permanent": true, "port": "8443"}}));
     let [Filter::PreserveMethod, Filter::RedirectScheme(redirect)] = &redirect[..] else { panic!("{redirect:?}") };
     assert_eq!((redirect.status, redirect.port), (StatusCode::MOVED_PERMANENTLY, Some(8443)));

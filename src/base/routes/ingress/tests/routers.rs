@@ -145,7 +145,7 @@ fn traefik_services_split_and_mirror() {
     let Route { backends, affinity, .. } = served.route("h.test/");
     assert_eq!((3 * backends[0].weight, &*affinity.as_ref().unwrap().cookie), (backends[1].weight, "c"));
     assert!(
-        matches!(backends[1].filters[0], Filter::Mirror { numerator, denominator, .. } if 5 * numerator == denominator)
+        matches!(backends[1].filters.to_vec()[0], Filter::Mirror { numerator, denominator, .. } if 5 * numerator == denominator)
     );
 }
 

@@ -1,7 +1,7 @@
 //! Connections to backends while all switches are on.
 
 use super::*;
-use crate::table::{Origin, Reuse, Trust};
+use crate::table::{Origin, Pem, Reuse, Trust};
 
 /// The Service `a/web` has TLS and names `transport`.
 fn new_cluster(transport: &str) -> Cluster {
@@ -17,8 +17,8 @@ fn new_cluster(transport: &str) -> Cluster {
 fn a_server_outside_the_cluster_goes_unverified_by_default_only_on_a_private_path() {
     for class in ["nginx", "coracle"] {
         for (server, expected) in [
-            ("sso.provider.net", Trust::UnlessPrivate(Vec::new())),
-            ("198.51.100.7", Trust::UnlessPrivate(Vec::new())),
+            ("sso.provider.net", Trust::UnlessPrivate(Pem::default())),
+            ("198.51.100.7", Trust::UnlessPrivate(Pem::default())),
             ("web.a.svc", Trust::Unverified),
             ("absent.a.svc", Trust::Unverified),
         ] {
@@ -120,7 +120,7 @@ fn the_annotations_of_ingress_nginx_select_the_reuse_of_connections_to_an_authen
     ] {
         let ingress = rule("h.test/=web").nginx("auth-url", "http://web/").nginx(name, value);
         let served = Cluster::default().ingress("a/web", ingress).compile();
-        let [Filter::ExternalAuth(auth)] = &served.route("h.test/").filters[..] else { panic!("{name}") };
+        let [Filter::ExternalAuth(auth)] = &served.route("h.test/").filters.to_vec()[..] else { panic!("{name}") };
         assert_eq!(auth.backend.reuse, reuse, "{name}");
         assert_eq!(served.problems("a/web"), "");
     }

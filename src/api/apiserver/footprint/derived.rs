@@ -1,0 +1,184 @@
+//! What a server derives from routes and their Secrets: compiled rules for the leader and for the feed, and its own proxy's table.
+//!
+//! It counts towards the total only, because namespaces have limits of their own for routes. An object counts whether or not it is
+//! served now, since one edit of another object can change that.
+
+use crate::kinds::resources::Resource;
+use coracle_apimachinery::scan;
+use std::collections::BTreeSet;
+
+/// The entries of a route in the indexes of each compiler and of the feed.
+const ROUTE: u64 = 8 << 10;
+/// The sites and the owner of a host name or a listener.
+const HOST: u64 = 8 << 10;
+/// A backend with its rules for HTTP and HTTPS.
+const BACKEND: u64 = 3 << 10;
+/// Each copy of a match for a host name and a parent.
+const RULE: u64 = 1 << 10;
+/// A route with more rules is closed.
+const RULES_MAX: u64 = 10_000;
+const REGEX: u64 = 16 << 10;
+/// An item of a list in an annotation.
+const ITEM: u64 = 64;
+/// The parts of the names of the annotations whose value each path has a copy of.
+const COPIED_FOR_PATHS: [&str; 3] = ["/session-cookie", "/custom-http-errors", "/rewrite-target"];
+/// The keys of a Secret with certificates and passwords for routes.
+const KEYS: [&str; 8] =
+    ["tls.crt", "tls.key", "coracle-previous.crt", "coracle-previous.key", "ca.crt", "tls.ca", "auth", "users"];
+/// The copies of such a value: the server's, the proxy's, and the passing ones of a node that saves its routes.
+const COPIES: u64 = 2;
+/// The least that a Secret with one of [`KEYS`] counts.
+const SECRET_MIN: u64 = 12 << 10;
+/// The most that a Secret with a usual certificate counts.
+const SECRET_USUAL: u64 = 48 << 10;
+
+/// The bytes that are derived from a stored object.
+pub fn weigh(resource: &Resource, json: &[u8]) -> u64 {
+    let weigh: fn(&str) -> u64 = match (&*resource.group, &*resource.kind) {
+        ("", "Secret") => secret,
+        ("networking.k8s.io", "Ingress") => ingress,
+        ("gateway.networking.k8s.io", "Gateway") => gateway,
+        ("gateway.networking.k8s.io", "HTTPRoute" | "GRPCRoute" | "TLSRoute") => gateway_route,
+        ("traefik.io" | "traefik.containo.us", "IngressRoute" | "IngressRouteTCP") => traefik_route,
+        _ => return 0,
+    };
+    std::str::from_utf8(json).map_or(0, weigh)
+}
+
+/// What storing `value` in place of `stored` adds. The renewal of a certificate adds nothing until the next count, so that the
+/// routes of a full cluster keep working.
+pub fn growth(resource: &Resource, value: &[u8], stored: Option<&[u8]>) -> u64 {
+    let new = weigh(resource, value);
+    let old = stored.filter(|_| new > 0).map_or(0, |stored| weigh(resource, stored));
+    let is_renewal = &*resource.kind == "Secret" && old > 0 && new <= SECRET_USUAL;
+    if is_renewal { 0 } else { new.saturating_sub(old) }
+}
+
+fn secret(json: &str) -> u64 {
+    let read = scan::entries(member(json, &["data"])).filter(|(key, _)| KEYS.contains(&key.trim_matches('"')));
+    match read.map(|(_, value)| value.len() as u64).sum::<u64>() {
+        0 => 0,
+        length => (COPIES * length).max(SECRET_MIN),
+    }
+}
+
+fn ingress(json: &str) -> u64 {
+    let (mut hosts, mut paths, mut regexes) = (BTreeSet::new(), 0_u64, 0_u64);
+    for rule in scan::items(member(json, &["spec", "rules"])) {
+        hosts.insert(member(rule, &["host"]));
+        for path in scan::items(member(rule, &["http", "paths"])) {
+            paths += 1;
+            regexes += u64::from(member(path, &["path"]).contains(['(', '[', '*', '+', '?', '{', '$']));
+        }
+    }
+    for entry in scan::items(member(json, &["spec", "tls"])) {
+        hosts.extend(scan::items(member(entry, &["hosts"])));
+    }
+    let hosts = hosts.len().max(1) as u64;
+    if !member(json, &["spec", "defaultBackend"]).is_empty() {
+        paths += hosts;
+    }
+    let annotation = |(key, value): (&str, &str)| {
+        let copies = if COPIED_FOR_PATHS.iter().any(|part| key.contains(part)) {
+            paths
+        } else if key.contains("/auth-") {
+            // The server of `auth-url` can differ for each host.
+            hosts
+        } else {
+            u64::from(key.contains("ingress.kubernetes.io/"))
+        };
+        copies * (2 * value.len() as u64 + ITEM * count(value, ","))
+    };
+    let annotations: u64 = scan::entries(member(json, &["metadata", "annotations"])).map(annotation).sum();
+    ROUTE + hosts * HOST + paths * BACKEND + regexes * REGEX + annotations
+}
+
+fn gateway(json: &str) -> u64 {
+    ROUTE + HOST * at_least_one(json, &["spec", "listeners"])
+}
+
+fn gateway_route(json: &str) -> u64 {
+    let hosts = at_least_one(json, &["spec", "hostnames"]);
+    let copies = hosts * at_least_one(json, &["spec", "parentRefs"]);
+    let (mut backends, mut matches, mut bytes) = (0_u64, 0_u64, 0_u64);
+    for rule in scan::items(member(json, &["spec", "rules"])) {
+        backends += at_least_one(rule, &["backendRefs"]);
+        matches += at_least_one(rule, &["matches"]);
+        bytes += member(rule, &["matches"]).len() as u64;
+    }
+    let rules = (copies * matches).min(RULES_MAX) * (RULE + 2 * bytes / matches.max(1));
+    ROUTE + hosts * HOST + backends * BACKEND + rules + REGEX * count(member(json, &["spec"]), "RegularExpression")
+}
+
+fn traefik_route(json: &str) -> u64 {
+    let (mut hosts, mut weight) = (BTreeSet::new(), ROUTE);
+    for route in scan::items(member(json, &["spec", "routes"])) {
+        let expression = member(route, &["match"]);
+        // Its arguments are between backticks or escaped quotes.
+        let arguments = expression.split(['`', '\\']).skip(1).step_by(2);
+        let own = Vec::from_iter(arguments.filter(|argument| !argument.trim_start_matches('"').starts_with('/')));
+        weight += at_least_one(route, &["services"]) * BACKEND + own.len().max(1) as u64 * RULE;
+        weight += REGEX * count(expression, "Regexp");
+        hosts.extend(own);
+    }
+    weight + hosts.len().max(1) as u64 * HOST
+}
+
+/// The raw JSON at `path`, or nothing.
+fn member<'a>(json: &'a str, path: &[&str]) -> &'a str {
+    scan::find_str(json, path).unwrap_or_default()
+}
+
+/// The length of the list at `path`. An empty one stands for a default.
+fn at_least_one(json: &str, path: &[&str]) -> u64 {
+    scan::items(member(json, path)).count().max(1) as u64
+}
+
+fn count(text: &str, part: &str) -> u64 {
+    text.matches(part).count() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    #[test]
+    fn an_ingress_counts_each_host_once_and_each_path() {
+        let rule = |host: &str| json!({"host": host, "http": {"paths": [{"path": "/"}, {"path": "/a(.*)"}]}});
+        let spec = json!({"rules": [rule("a"), rule("a"), rule("b")], "tls": [{"hosts": ["b", "c"]}]});
+        let plain = ROUTE + 3 * HOST + 6 * BACKEND + 3 * REGEX;
+        assert_eq!(ingress(&json!({"spec": spec}).to_string()), plain);
+        for (key, copies) in [("cors-allow-headers", 1), ("auth-response-headers", 3), ("session-cookie-name", 6)] {
+            let annotations = json!({format!("nginx.ingress.kubernetes.io/{key}"): "a,b", "note": "a,b"});
+            let annotated = json!({"metadata": {"annotations": annotations}, "spec": spec});
+            assert_eq!(ingress(&annotated.to_string()), plain + copies * (10 + ITEM), "{key}");
+        }
+    }
+
+    #[test]
+    fn the_matches_of_a_gateway_route_count_for_each_host_and_parent() {
+        let weight = |hosts: usize, parents: usize| {
+            let spec =
+                json!({"hostnames": vec!["h"; hosts], "parentRefs": vec![json!({}); parents], "rules": [{}, {}]});
+            gateway_route(&json!({"spec": spec}).to_string()) - hosts as u64 * HOST
+        };
+        assert_eq!(weight(4, 3) - weight(1, 1), 2 * 11 * RULE);
+    }
+
+    #[test]
+    fn the_hosts_of_an_ingress_route_are_read_from_its_expressions() {
+        let routes = ["Host(`a`) && PathPrefix(`/x`)", "Host(`a`, `b`) || Host(\"c\") && Path(\"/y\")"];
+        let routes: Value = routes.into_iter().map(|text| json!({"match": text})).collect();
+        let weight = traefik_route(&json!({"spec": {"routes": routes}}).to_string());
+        assert_eq!(weight, ROUTE + 3 * HOST + 2 * BACKEND + 4 * RULE);
+    }
+
+    #[test]
+    fn only_the_keys_that_routes_read_count_of_a_secret() {
+        let with = |key: &str, length: usize| secret(&json!({"data": {key: "A".repeat(length)}}).to_string());
+        assert_eq!(with("release", 100_000), 0);
+        assert_eq!(with("tls.crt", 4), SECRET_MIN);
+        assert_eq!(with("tls.crt", 99_998), COPIES * 100_000);
+    }
+}
