@@ -150,7 +150,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     }));
     let puller = Arc::new(Puller::new(store.clone(), registries.clone()));
     let collector = Arc::new(Collector::new(store.clone(), config.images.collection));
-    let images: Arc<dyn Images> = Arc::new(LocalImages::new(puller.clone(), collector.clone()));
+    let images: Arc<dyn Images> = Arc::new(LocalImages::new(puller.clone(), collector));
     let import = (puller, agent_dir.clone(), config.findings.clone(), shutdown.clone());
     tasks.spawn(
         Task::ImageImport
@@ -211,7 +211,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
         stop: shutdown.clone(),
     };
     let (statuses, usage) = (node.statuses.clone(), Usage::default());
-    node.start_upkeep(&tasks, collector, external, usage.clone());
+    node.start_upkeep(&tasks, external, usage.clone());
     node.start_plugins(&tasks);
     tasks.spawn(node.task(Task::NodeStatus).run((node.clone(), machine), |(node, machine)| {
         NodeSync::new(node.context, machine, node.addresses, node.network.own_node_changes()).run(node.stop)
@@ -281,7 +281,7 @@ impl Node {
         task.observing(&self.stop)
     }
 
-    fn start_upkeep(&self, tasks: &TaskTracker, collector: Arc<Collector>, external: Option<External>, usage: Usage) {
+    fn start_upkeep(&self, tasks: &TaskTracker, external: Option<External>, usage: Usage) {
         tasks.spawn(
             self.task(Task::NodeAddress)
                 .may_return()
@@ -289,16 +289,8 @@ impl Node {
         );
         if let Some(external) = external {
             let task = Task::RuntimeUpkeep.until(&self.stop).about("CRI");
-            tasks.spawn(
-                task.run((external, self.context.clone()), |(external, context)| external.run(report_images(context))),
-            );
+            tasks.spawn(task.run(external, External::run));
         }
-        let images = self.task(Task::RuntimeUpkeep).about("image collection");
-        tasks.spawn(
-            images.run((self.clone(), collector), |(node, collector)| {
-                collector.run(report_images(node.context), node.stop)
-            }),
-        );
         tasks.spawn(
             Task::FullVolumes
                 .until(&self.stop)
@@ -563,13 +555,6 @@ async fn import_images(puller: Arc<Puller>, agent_dir: PathBuf, findings: Findin
 }
 
 /// Says on the node that its images leave too little room.
-fn report_images(context: Arc<Context>) -> impl Fn(String) {
-    move |message| {
-        let name = &context.config.node_name;
-        context.recorder.node(name, EventType::Warning, "FreeDiskSpaceFailed", message);
-    }
-}
-
 /// Addresses of pods that did not outlive the last agent go back.
 async fn forget_lost_pods(network: &Network, runtime: &dyn Runtime) {
     // Without a list, no pod is known to be lost.

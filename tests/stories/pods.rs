@@ -171,6 +171,8 @@ fn a_rule_runs_the_init_containers_again_on_the_same_volumes() {
 #[test]
 fn a_node_under_pressure_says_so_removes_unused_images_and_evicts() {
     let mut server = Server::start(&[]);
+    ImageFiles::shell(&server, "nightly", &["false"]).import(&server, "nightly:1", json!({}));
+    server.kubectl(&["create", "cronjob", "report", "--image=nightly:1", "--schedule=0 0 29 2 *"]);
     for (signal, taint) in [
         ("memory.available", "memory"),
         ("pid.available", "pid"),
@@ -188,6 +190,7 @@ fn a_node_under_pressure_says_so_removes_unused_images_and_evicts() {
         let (status, images) = (server.coracle(&["status"]), server.coracle(&["images", "ls"]));
         assert!(status.contains("node n1 is low on"), "{status}");
         assert_eq!(images.contains("unused"), taint != "disk", "{images}");
+        assert!(images.contains("nightly"), "an imported image that a workload names is an only copy: {images}");
         server.restart_with(&[]);
     }
 }

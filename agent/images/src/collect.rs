@@ -1,27 +1,21 @@
-//! Removes images that nobody uses when the disk fills or they get too old, by the kubelet's thresholds.
+//! Finds the images that nobody uses, and removes them when the owner of the disk has chosen them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::{Gather, Order};
-use coracle_common::files::block_size;
 use coracle_image_format::{ImageResult, format_size};
 use parking_lot::Mutex;
-use tokio_util::sync::CancellationToken;
 
-use super::ImageStore;
-use super::folder_layer;
 use super::layers::short;
 use super::share::Shortage;
+use super::{Image, ImageStore, folder_layer};
 
-/// How often the disk is checked.
-const INTERVAL: Duration = Duration::from_secs(300);
 /// When space is short, what unfinished pulls have not touched for this long goes first.
-const UNFINISHED_PULL_TTL: Duration = Duration::from_secs(3600);
+pub(crate) const UNFINISHED_PULL_TTL: Duration = Duration::from_secs(3600);
 
 /// When images are removed; defaults and meaning are the kubelet's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +37,12 @@ impl Default for Thresholds {
 }
 
 impl Thresholds {
+    /// Without garbage collection, images go only below an eviction threshold.
+    #[must_use]
+    pub fn is_enabled(&self) -> bool {
+        self.high < 100
+    }
+
     /// The bytes to free on a [`disk`].
     #[must_use]
     pub fn excess(&self, (size, used): (u64, u64)) -> u64 {
@@ -66,108 +66,107 @@ struct Seen {
     unused_since: Instant,
 }
 
-/// Watches the disk of a store.
+/// Follows the use of the images of a store.
 pub struct Collector {
     store: Arc<ImageStore>,
     thresholds: Thresholds,
     seen: Mutex<BTreeMap<String, Seen>>,
 }
 
-/// Less was freed than wanted. The text is the one of the kubelet's event `FreeDiskSpaceFailed`.
-#[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error(
-    "Failed to garbage collect required amount of images. Attempted to free {wanted} bytes, but only found {freed} bytes eligible to free."
-)]
-pub struct InsufficientSpaceFreed {
-    pub wanted: u64,
-    pub freed: u64,
+/// An image that no container uses, and that is neither pinned nor in the images folder.
+#[derive(Debug, Clone)]
+pub struct Unused {
+    pub image: Image,
+    /// What its removal frees, if pulled images go before imported ones, and each in the order of the list.
+    pub bytes: u64,
+    /// No pod has pulled it, so no registry may have it.
+    pub is_imported: bool,
+    /// It has not reached the minimum age.
+    pub is_young: bool,
+    /// It has been unused for longer than the maximum age.
+    pub is_expired: bool,
 }
 
 impl Collector {
-    /// Nothing seen yet.
+    /// Nobody knows how long the images that it finds have been there, so they count as old enough.
     #[must_use]
     pub fn new(store: Arc<ImageStore>, thresholds: Thresholds) -> Self {
-        Self { store, thresholds, seen: Mutex::default() }
-    }
-
-    /// Checks the disk again and again; `report` gets what could not be freed.
-    pub async fn run(self: Arc<Self>, report: impl Fn(String), shutdown: CancellationToken) {
-        // Nobody knows how long what is found at the start has been there: long enough.
-        if let Err(error) = self.candidates(SystemTime::UNIX_EPOCH) {
+        let collector = Self { store, thresholds, seen: Mutex::default() };
+        if let Err(error) = collector.candidates(SystemTime::UNIX_EPOCH) {
             tracing::warn!(%error, "failed to list images");
         }
-        while shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
-            let collector = self.clone();
-            match coracle_tasks::spawn_blocking(move || collector.collect()).await {
-                Ok(Ok(Ok(()))) => {}
-                Ok(Ok(Err(too_little))) => report(too_little.to_string()),
-                Ok(Err(error)) => tracing::warn!(%error, "image garbage collection failed"),
-                Err(error) => tracing::error!(%error, "image garbage collection panicked"),
-            }
-        }
+        collector
     }
 
-    /// Removes the images beyond the maximum age, and frees space if the disk is fuller than the high threshold.
+    /// The images that may go, those not used for the longest time first.
     ///
     /// # Errors
-    /// The outer one is the store's.
-    pub fn collect(&self) -> ImageResult<Result<(), InsufficientSpaceFreed>> {
-        // Also on a large disk nobody may come back for what was interrupted.
-        self.store.sweep()?;
-        let now = SystemTime::now();
-        let began = Instant::now();
-        let is_expired = |(_, seen): &(String, Seen)| self.thresholds.is_expired(seen.unused_since, began);
-        let (expired, candidates): (Vec<_>, Vec<_>) = self.candidates(now)?.into_iter().partition(is_expired);
-        if !expired.is_empty() {
-            self.remove(expired.into_iter().map(|(id, _)| id), u64::MAX)?;
-        }
-        let wanted = self.thresholds.excess(disk(&self.store.folder));
-        if wanted == 0 {
-            return Ok(Ok(()));
-        }
-        let old = candidates
-            .into_iter()
-            .filter(|(_, seen)| now.duration_since(seen.first).is_ok_and(|age| age >= self.thresholds.minimum_age));
-        let freed = self.remove(old.map(|(id, _)| id), wanted)?;
-        Ok(if freed >= wanted { Ok(()) } else { Err(InsufficientSpaceFreed { wanted, freed }) })
+    /// The store's.
+    pub fn unused(&self) -> ImageResult<Vec<Unused>> {
+        let (now, began) = (SystemTime::now(), Instant::now());
+        let mut candidates = self.candidates(now)?;
+        self.store.read(|index| {
+            candidates.order_by_key(|(id, _)| index.images.get(id).is_none_or(|stored| stored.access.is_none()));
+            let ids: BTreeSet<&String> = candidates.iter().map(|(id, _)| id).gather();
+            let staying = index.images.iter().filter(|(id, _)| !ids.contains(id));
+            let mut counted: BTreeSet<&String> = staying.flat_map(|(_, stored)| stored.all_layers()).gather();
+            let mut unused = Vec::new();
+            // A shared layer goes with the last of its images.
+            for (id, seen) in candidates.iter().rev() {
+                let Some(stored) = index.images.get(id) else { continue };
+                let own = stored.all_layers().filter(|layer| counted.insert(*layer));
+                unused.push(Unused {
+                    image: stored.image.clone(),
+                    bytes: own.filter_map(|layer| index.layers.get(layer)).sum(),
+                    is_imported: stored.access.is_none(),
+                    is_young: self.is_young(seen, now),
+                    is_expired: self.thresholds.is_expired(seen.unused_since, began),
+                });
+            }
+            unused.reverse();
+            unused
+        })
     }
 
-    /// Removes every image that nobody uses, whatever its age: the last resort before pods are evicted. Answers the bytes
-    /// that became free.
+    /// Removes an image, unless it is used again.
+    pub(crate) fn remove_if_unused(&self, id: &str) -> ImageResult<u64> {
+        self.remove(self.candidates(SystemTime::now())?.into_iter().map(|(id, _)| id).filter(|other| other == id))
+    }
+
+    /// Removes every image that nobody uses, whatever its age, for an administrator. Returns the bytes that became free.
     ///
     /// # Errors
     /// The store's.
     pub fn remove_unused(&self) -> ImageResult<u64> {
-        let candidates = self.candidates(SystemTime::now())?;
-        self.remove(candidates.into_iter().map(|(id, _)| id), u64::MAX)
+        self.remove(self.candidates(SystemTime::now())?.into_iter().map(|(id, _)| id))
     }
 
-    /// Removes unused images that keep a pull of the namespace out, its own first.
+    /// Removes the unused images that keep a namespace beyond its share.
     pub(crate) fn relieve(&self, namespace: &str, shortage: Shortage) -> ImageResult<u64> {
-        // Garbage collection is switched off.
-        if self.thresholds.high >= 100 {
+        if !self.thresholds.is_enabled() {
             return Ok(0);
         }
         let now = SystemTime::now();
         let mut candidates = self.candidates(now)?;
-        let (own, others): (Vec<_>, Vec<_>) = self.store.read(|index| {
-            candidates.retain(|(id, seen)| {
-                index.relieves(id, namespace, shortage)
-                    && now.duration_since(seen.first).is_ok_and(|age| age >= self.thresholds.minimum_age)
-            });
-            candidates.into_iter().map(|(id, _)| id).partition(|id| index.is_charged_to(id, namespace))
+        self.store.read(|index| {
+            candidates.retain(|(id, seen)| index.relieves(id, namespace, shortage) && !self.is_young(seen, now));
         })?;
-        let wanted = if let Shortage::Disk(bytes) = shortage { bytes } else { u64::MAX };
-        self.remove(own.into_iter().chain(others), wanted)
+        self.remove(candidates.into_iter().map(|(id, _)| id))
+    }
+
+    /// Starts the minimum age of the images that have arrived.
+    pub(crate) fn note_arrivals(&self) {
+        drop(self.candidates(SystemTime::now()));
+    }
+
+    fn is_young(&self, seen: &Seen, now: SystemTime) -> bool {
+        !now.duration_since(seen.first).is_ok_and(|age| age >= self.thresholds.minimum_age)
     }
 
     /// Skips an image that cannot be removed: it comes first in every round, and would keep all others on the disk.
-    fn remove(&self, ids: impl Iterator<Item = String>, wanted: u64) -> ImageResult<u64> {
+    fn remove(&self, ids: impl Iterator<Item = String>) -> ImageResult<u64> {
         let mut freed = self.store.sweep_abandoned(UNFINISHED_PULL_TTL)?;
         for id in ids {
-            if freed >= wanted {
-                break;
-            }
             match self.store.remove(&id) {
                 Ok(bytes) => {
                     tracing::info!(image = id, freed = format_size(bytes), "unused image removed");
@@ -179,7 +178,6 @@ impl Collector {
         Ok(freed)
     }
 
-    /// Images that may go, those not used for the longest time first.
     fn candidates(&self, now: SystemTime) -> ImageResult<Vec<(String, Seen)>> {
         // A container may have started before its image got a folder layer.
         let own_layers = |held: &String| {
@@ -229,11 +227,8 @@ fn percent(size: u64, percent: u8) -> u64 {
 
 /// Size of a folder's disk and what is in use, as its users see it, in bytes.
 pub fn disk(folder: &Path) -> (u64, u64) {
-    let disk = File::open(folder).ok().and_then(|folder| nix::sys::statvfs::fstatvfs(folder).ok());
-    disk.map_or((0, 0), |disk| {
-        let bytes = |blocks: u64| blocks.saturating_mul(block_size(&disk));
-        (bytes(disk.blocks()), bytes(disk.blocks().saturating_sub(disk.blocks_available())))
-    })
+    let space = coracle_common::room::measure(folder).unwrap_or_default();
+    (space.capacity.bytes, space.capacity.minus(space.available).bytes)
 }
 
 #[cfg(test)]
@@ -293,7 +288,7 @@ mod tests {
         unpinned.unwrap();
         let vanished = format!("sha256:{}", "0".repeat(64));
         let collector = Collector::new(store.clone(), Thresholds::default());
-        let freed = collector.remove([vanished, unused].into_iter(), u64::MAX).unwrap();
+        let freed = collector.remove([vanished, unused].into_iter()).unwrap();
         assert_ne!(freed, 0);
         assert_eq!(store.list().unwrap().len(), 0);
     }
@@ -306,10 +301,6 @@ mod tests {
         let collector = Collector::new(store.clone(), Thresholds::default());
         collector.remove_unused().unwrap();
         assert_eq!(store.list().unwrap().len(), 1);
-        // Thresholds that every disk exceeds: what is kept cannot be freed, and that is said.
-        let always = Thresholds { high: 0, low: 0, minimum_age: Duration::ZERO, maximum_age: None };
-        let result = Collector::new(store.clone(), always).collect().unwrap();
-        assert!(result.unwrap_err().to_string().starts_with("Failed to garbage collect required amount of images."));
-        assert_eq!(store.list().unwrap().len(), 1);
+        assert!(collector.unused().unwrap().is_empty());
     }
 }

@@ -20,7 +20,7 @@
 //! | `pull_stored` | pulls that the store can satisfy once the digest is known |
 //! | `proof` | which pulls may use a layer that the node already has |
 //! | [`extract`] | one file out of an image |
-//! | [`collect`] | removes unused images when the disk fills |
+//! | [`collect`] | finds and removes unused images |
 //! | `discard` | deletes the copies of pushed images that the cluster has removed |
 //! | [`access`] | which pods may use an image that was pulled with credentials |
 //! | [`overlay`] | mounts layers with overlayfs |
@@ -176,9 +176,16 @@ pub trait Images: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Removes every image that no container uses, but for pinned ones and those of the images folder: for eviction, when
-    /// the disk is short. Answers the bytes that became free.
-    fn remove_unused(&self) -> BoxFuture<'_, ImageResult<u64>>;
+    /// A folder on the disk of the images, and the images that may go, those not used for the longest time first.
+    fn unused(&self) -> BoxFuture<'_, ImageResult<(PathBuf, Vec<collect::Unused>)>>;
+
+    /// Removes one of those, unless it is used again.
+    fn remove_unused<'a>(&'a self, id: &'a str) -> BoxFuture<'a, ImageResult<()>>;
+
+    /// Deletes what abandoned pulls have left, and does so sooner on a disk that is short. An external runtime does that itself.
+    fn sweep(&self, _is_short: bool) -> BoxFuture<'_, ImageResult<u64>> {
+        Box::pin(std::future::ready(Ok(0)))
+    }
 }
 
 /// What the command line says about the images of a node.
@@ -209,7 +216,8 @@ impl LocalImages {
     }
 
     /// Removes unused images after a pull has exceeded the namespace's share, so that they do not keep the next attempt out.
-    async fn relieve(&self, namespace: &str) {
+    async fn conclude_pull(&self, namespace: &str) {
+        self.collector.note_arrivals();
         let Some(shortage) = self.store.over_share.lock().remove(namespace) else { return };
         let (collector, namespace) = (self.collector.clone(), namespace.to_owned());
         if let Err(error) = blocking(&self.store, move |_| collector.relieve(&namespace, shortage)).await {
@@ -256,9 +264,7 @@ impl Images for LocalImages {
     ) -> BoxFuture<'a, ImageResult<Image>> {
         Box::pin(async move {
             let result = self.puller.pull(reference, Requester::Pod(namespace, credentials), progress).await;
-            if result.is_err() {
-                self.relieve(namespace).await;
-            }
+            self.conclude_pull(namespace).await;
             result
         })
     }
@@ -266,9 +272,7 @@ impl Images for LocalImages {
     fn pull_pushed<'a>(&'a self, grant: &'a Grant, progress: &'a Progress) -> BoxFuture<'a, ImageResult<Image>> {
         Box::pin(async move {
             let result = self.puller.pull_pushed(grant, progress).await;
-            if result.is_err() {
-                self.relieve(&grant.namespace).await;
-            }
+            self.conclude_pull(&grant.namespace).await;
             result
         })
     }
@@ -297,8 +301,19 @@ impl Images for LocalImages {
         Box::pin(blocking(&self.store, move |store| store.discard_unfinished(&namespace)))
     }
 
-    fn remove_unused(&self) -> BoxFuture<'_, ImageResult<u64>> {
+    fn unused(&self) -> BoxFuture<'_, ImageResult<(PathBuf, Vec<collect::Unused>)>> {
         let collector = self.collector.clone();
-        Box::pin(blocking(&self.store, move |_| collector.remove_unused()))
+        Box::pin(blocking(&self.store, move |store| Ok((store.folder.clone(), collector.unused()?))))
+    }
+
+    fn remove_unused<'a>(&'a self, id: &'a str) -> BoxFuture<'a, ImageResult<()>> {
+        let (collector, id) = (self.collector.clone(), id.to_owned());
+        Box::pin(blocking(&self.store, move |_| collector.remove_if_unused(&id).map(drop)))
+    }
+
+    fn sweep(&self, is_short: bool) -> BoxFuture<'_, ImageResult<u64>> {
+        Box::pin(blocking(&self.store, move |store| {
+            if is_short { store.sweep_abandoned(collect::UNFINISHED_PULL_TTL) } else { store.sweep() }
+        }))
     }
 }

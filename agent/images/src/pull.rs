@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use coracle_common::cluster_images::is_in_domain;
 use coracle_common::pull_failure::PullFailure;
+use coracle_common::room::{Amount, Purpose};
 use coracle_image_format::archive::{MAX_JSON, architecture, decompressed, digest_of};
-use coracle_image_format::bounds::check_room;
 use coracle_image_format::manifest::{Descriptor, ImageManifest, MAX_MANIFEST, Manifest, Search, accept};
 use coracle_image_format::platform::Fit;
 use coracle_image_format::{ImageError, ImageResult, Reference};
@@ -408,8 +408,13 @@ async fn transfer(blob: &Blob, partial: &Partial, pull: Pull<'_>) -> ImageResult
         failures.push(error);
         return Err(damaged(pull.from, &failures));
     }
-    let file = partial.open().and_then(|file| check_room(file, blob.size.saturating_sub(partial.length())));
-    file.map_err(|source| ImageError::Io { what: format!("transfer a layer of {} bytes", blob.size), source })?;
+    let rest = Amount::of_bytes(blob.size.saturating_sub(partial.length()));
+    // The unpacked layer takes at least as much again, but a small one is unpacked however little room there is.
+    drop(Purpose::Image.grant(partial.path(), rest.plus(Amount::of_bytes(blob.size))).await);
+    let _grant = Purpose::Image.grant(partial.path(), rest).await.map_err(|_| ImageError::Io {
+        what: format!("transfer a layer of {} bytes", blob.size),
+        source: nix::errno::Errno::ENOSPC.into(),
+    })?;
     for attempt in pull.attempts {
         match download(&attempt.session, blob, partial, pull.progress).await {
             Ok(()) => return Ok(()),

@@ -138,12 +138,11 @@ async fn a_namespace_beyond_its_share_loses_its_unused_images_and_pulls_again() 
         Collector::new(node.store.clone(), Thresholds { high, ..thresholds }).relieve("a", shortage).unwrap();
         node.store.list().unwrap().len()
     };
-    assert_eq!([left(85, Shortage::Excess), left(100, Shortage::Disk(1))], [2, 2]);
-    assert_eq!([left(85, Shortage::Disk(1)), left(85, Shortage::Index), left(85, Shortage::Disk(1))], [1, 1, 0]);
+    assert_eq!([left(85, Shortage::Excess), left(100, Shortage::Index), left(85, Shortage::Index)], [2, 2, 1]);
 }
 
 #[tokio::test]
-async fn an_image_beyond_the_maximum_age_is_removed_from_a_disk_that_is_not_full() {
+async fn a_pulled_image_is_young_and_expires_at_the_maximum_age() {
     let content = Content::default();
     push(&content, "1", &["a"]);
     let registry = registry(&content, false).await;
@@ -152,17 +151,15 @@ async fn an_image_beyond_the_maximum_age_is_removed_from_a_disk_that_is_not_full
     let collector = |maximum_age| {
         Collector::new(node.store.clone(), Thresholds { high: 100, low: 100, maximum_age, ..Thresholds::default() })
     };
-    let left = |collector: &Collector| {
-        collector.collect().unwrap().unwrap();
-        node.store.list().unwrap().len()
-    };
     let images = crate::LocalImages::new(Arc::new(node.puller), Arc::new(collector(None)));
     crate::Images::pull(&images, "a", &format!("{}/app:1", registry.host), &[], &Progress::default()).await.unwrap();
-    let unlimited = collector(None);
-    assert_eq!([left(&unlimited), left(&unlimited)], [2, 2]);
-    let limited = collector(Some(std::time::Duration::from_nanos(1)));
-    assert_eq!(left(&limited), 2, "the age begins when the collector first sees the image");
-    assert_eq!(left(&limited), 1, "only the pinned image stays");
+    let (_, unused) = crate::Images::unused(&images).await.unwrap();
+    assert_eq!(unused.len(), 1, "the pinned image stays");
+    assert_eq!([unused[0].is_young, unused[0].is_expired, unused[0].is_imported], [true, false, false]);
+    assert_eq!(unused[0].bytes, unused[0].image.size);
+    assert!(collector(Some(std::time::Duration::from_nanos(1))).unused().unwrap()[0].is_expired);
+    crate::Images::remove_unused(&images, &unused[0].image.id).await.unwrap();
+    assert_eq!(node.store.list().unwrap().len(), 1);
 }
 
 #[tokio::test]

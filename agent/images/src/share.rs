@@ -5,8 +5,7 @@
 
 use std::io;
 
-use coracle_common::files::block_size;
-use coracle_host::threshold::DISK;
+use coracle_common::room::{self, Amount, Purpose};
 use coracle_image_format::tar_reader::{Entry, Kind};
 use coracle_image_format::{ImageConfig, format_size};
 use serde::{Deserialize, Serialize};
@@ -46,8 +45,6 @@ enum Exceeded {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Shortage {
     Excess,
-    /// With the bytes to free for the next attempt.
-    Disk(u64),
     Index,
 }
 
@@ -87,10 +84,15 @@ impl Rule {
         if layer.excess > 0 && excess > (left / 3).clamp(self.free, self.max_excess) {
             return Err(Exceeded::Excess((self.show)(excess)));
         }
-        if layer.total > 0 && total > self.free && left < (total / 9).min(self.max_reserve) {
+        if layer.total > 0 && left < self.reserve(total) {
             return Err(Exceeded::Reserve((self.show)(total)));
         }
         Ok(())
+    }
+
+    /// What a namespace with this total leaves to others.
+    fn reserve(&self, total: u64) -> u64 {
+        if total > self.free { (total / 9).min(self.max_reserve) } else { 0 }
     }
 }
 
@@ -115,7 +117,7 @@ impl Index {
         })
     }
 
-    pub(crate) fn is_charged_to(&self, id: &str, namespace: &str) -> bool {
+    fn is_charged_to(&self, id: &str, namespace: &str) -> bool {
         self.charges.get(id).is_some_and(|charge| charge.namespace == namespace)
     }
 
@@ -127,8 +129,6 @@ impl Index {
                 let is_notable = charge.bytes.excess >= CHECK_INTERVAL.0 || charge.inodes.excess >= CHECK_INTERVAL.1;
                 charge.namespace == namespace && is_notable
             }),
-            // The pull would have started garbage collection, which its refusal prevents.
-            Shortage::Disk(_) => true,
             Shortage::Index => self.is_charged_to(id, namespace),
         }
     }
@@ -199,23 +199,36 @@ impl<'a> Meter<'a> {
     /// `bytes` and `inodes` are counted but not written yet.
     fn check(&self, bytes: u64, inodes: u64) -> io::Result<()> {
         let (Some(store), Charge { namespace, .. }) = (self.store, &self.charge) else { return Ok(()) };
-        let stored = store.read(|index| index.charged_to(namespace)).map_err(io::Error::other)?;
-        let disk = nix::sys::statvfs::statvfs(&store.folder)?;
-        let [size, available] = [disk.blocks(), disk.blocks_available()].map(|n| n.saturating_mul(block_size(&disk)));
-        let room = available.saturating_add(self.compressed).saturating_sub(DISK.amount(size));
-        // File systems that make inodes as needed have no number of them.
-        let files = if disk.files() == 0 { u64::MAX } else { disk.files_available().saturating_sub(disk.files() / 20) };
-        let result = BYTES
-            .check(stored.bytes, self.charge.bytes, room.saturating_sub(bytes))
-            .and(INODES.check(stored.inodes, self.charge.inodes, files.saturating_sub(inodes)))
-            .and(if stored.index + self.charge.index > MAX_INDEX { Err(Exceeded::Index) } else { Ok(()) });
+        let judge = || -> io::Result<(Charge, Result<(), Exceeded>)> {
+            let stored = store.read(|index| index.charged_to(namespace)).map_err(io::Error::other)?;
+            let space = room::measure(&store.folder)?;
+            let taken = space.default_threshold().plus(Amount { bytes, inodes });
+            let left = space.available.plus(Amount::of_bytes(self.compressed)).minus(taken);
+            // File systems that make inodes as needed have no number of them.
+            let files = if space.capacity.inodes == 0 { u64::MAX } else { left.inodes };
+            let result = BYTES
+                .check(stored.bytes, self.charge.bytes, left.bytes)
+                .and(INODES.check(stored.inodes, self.charge.inodes, files))
+                .and(if stored.index + self.charge.index > MAX_INDEX { Err(Exceeded::Index) } else { Ok(()) });
+            Ok((stored, result))
+        };
+        let (stored, mut result) = judge()?;
+        if matches!(result, Err(Exceeded::Reserve(_))) {
+            let reserve = Amount {
+                bytes: BYTES.reserve(stored.bytes.plus(self.charge.bytes).total),
+                inodes: INODES.reserve(stored.inodes.plus(self.charge.inodes).total),
+            };
+            let needed = reserve.plus(Amount { bytes, inodes }).minus(Amount::of_bytes(self.compressed));
+            drop(Purpose::Image.grant_blocking(&store.folder, needed));
+            result = judge()?.1;
+        }
         result.map_err(|exceeded| {
             let shortage = match exceeded {
-                Exceeded::Excess(_) => Shortage::Excess,
-                Exceeded::Reserve(_) => Shortage::Disk(self.charge.bytes.total.max(size / 20).min(BYTES.max_reserve)),
-                Exceeded::Index => Shortage::Index,
+                Exceeded::Excess(_) => Some(Shortage::Excess),
+                Exceeded::Reserve(_) => None,
+                Exceeded::Index => Some(Shortage::Index),
             };
-            store.over_share.lock().insert(namespace.clone(), shortage);
+            store.over_share.lock().extend(shortage.map(|shortage| (namespace.clone(), shortage)));
             let message = format!(
                 "the images of namespace {namespace} {exceeded}; `coracle images pull` on the node has no such limit"
             );

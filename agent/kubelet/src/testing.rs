@@ -441,8 +441,12 @@ impl Images for AllImages {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn remove_unused(&self) -> BoxFuture<'_, ImageResult<u64>> {
-        Box::pin(std::future::ready(Ok(0)))
+    fn unused(&self) -> BoxFuture<'_, ImageResult<(std::path::PathBuf, Vec<coracle_images::collect::Unused>)>> {
+        Box::pin(std::future::ready(Ok(Default::default())))
+    }
+
+    fn remove_unused<'a>(&'a self, id: &'a str) -> BoxFuture<'a, ImageResult<()>> {
+        self.remove(id)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The images of an external runtime: pulls with the credentials of pods, who may use what, and garbage collection.
+//! The images of an external runtime: pulls with the credentials of pods, who may use what, and which are unused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -6,14 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::scan;
 use coracle_common::cluster_images::is_in_domain;
 use coracle_image_format::reference::{is_digest, is_identifier};
 use coracle_image_format::{ImageConfig, ImageError, ImageResult, Reference};
 use coracle_images::access::Access;
-use coracle_images::collect::{self, InsufficientSpaceFreed, Thresholds};
+use coracle_images::collect::{Thresholds, Unused};
 use coracle_images::registry::cluster::Grant;
 use coracle_images::registry::gateway::Gateway;
 use coracle_images::registry::{Credentials, Registries};
@@ -27,7 +26,6 @@ use super::endpoint::{CHANGE_TIMEOUT, Endpoint};
 use super::messages::{self as wire, Text};
 use super::pushed::PushedNames;
 
-const COLLECTION_INTERVAL: Duration = Duration::from_secs(300);
 /// The node's status lists the images, and its lease must not wait long for that.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Runtimes end a pull that makes no progress themselves; this ends one in a runtime that hangs.
@@ -84,30 +82,6 @@ fn auth(Credentials { username, secret }: Credentials) -> wire::AuthConfig {
     }
 }
 
-/// Removes images until `wanted` bytes are free, and skips those that cannot be removed. Returns the bytes that became free, and
-/// the repositories of the removed images.
-async fn remove_each<F: Future<Output = ImageResult<()>>>(
-    images: Vec<(Instant, Image)>,
-    wanted: u64,
-    remove: impl Fn(String) -> F,
-) -> (u64, BTreeSet<String>) {
-    let mut freed = 0_u64;
-    let mut gone = BTreeSet::new();
-    for (_, image) in images {
-        if freed >= wanted {
-            break;
-        }
-        if let Err(error) = remove(image.id.clone()).await {
-            tracing::warn!(image = image.id, error = explain(&error), "failed to remove an unused image");
-            continue;
-        }
-        tracing::info!(image = image.id, "unused image removed");
-        freed = freed.saturating_add(image.size);
-        gone.extend(repositories(&image));
-    }
-    (freed, gone)
-}
-
 impl RemoteImages {
     pub(crate) fn new(
         runtime: Arc<Remote>,
@@ -127,35 +101,8 @@ impl RemoteImages {
         }
     }
 
-    /// Removes unused images that are too old, or whose disk is too full; `report` gets what could not be freed. Never returns.
-    pub(crate) async fn collect(self: Arc<Self>, report: impl Fn(String)) {
-        loop {
-            match self.collect_once().await {
-                Ok(None) => {}
-                Ok(Some(too_little)) => report(too_little.to_string()),
-                Err(error) => tracing::warn!(%error, "image garbage collection failed"),
-            }
-            tokio::time::sleep(COLLECTION_INTERVAL).await;
-        }
-    }
-
-    async fn collect_once(&self) -> ImageResult<Option<InsufficientSpaceFreed>> {
-        let began = Instant::now();
-        let is_expired = |(since, _): &(Instant, Image)| self.thresholds.is_expired(*since, began);
-        let (expired, mut unused): (Vec<_>, Vec<_>) = self.unused().await?.into_iter().partition(is_expired);
-        self.remove_until(expired, u64::MAX).await?;
-        let disks: wire::ImageFsInfoResponse = self.endpoint.query("ImageFsInfo", &()).await.map_err(failed)?;
-        let folder = disks.image_filesystems.into_iter().find_map(|disk| disk.mountpoint).unwrap_or_default();
-        let wanted = self.thresholds.excess(collect::disk(Path::new(&folder.value)));
-        unused.retain(|(used, _)| used.elapsed() >= self.thresholds.minimum_age);
-        // Images that have just been seen for the first time can go in the next round.
-        let is_first_round = self.last_used.lock().values().all(|used| used.elapsed() < self.thresholds.minimum_age);
-        let freed = self.remove_until(unused, wanted).await?;
-        Ok((freed < wanted && !is_first_round).then_some(InsufficientSpaceFreed { wanted, freed }))
-    }
-
     /// The images that may go, those unused for the longest time first. Containers of other clients count too.
-    async fn unused(&self) -> ImageResult<Vec<(Instant, Image)>> {
+    async fn list_unused(&self) -> ImageResult<Vec<(Instant, Image)>> {
         let images = self.list().await?;
         let containers = self.runtime.endpoint.containers(wire::ContainerFilter::default()).await.map_err(failed)?;
         let names = containers.into_iter().flat_map(|one| [one.image_ref, one.image.unwrap_or_default().image]);
@@ -178,18 +125,17 @@ impl RemoteImages {
         Ok(unused)
     }
 
-    /// Returns the bytes that became free.
-    async fn remove_until(&self, images: Vec<(Instant, Image)>, wanted: u64) -> ImageResult<u64> {
-        let (freed, gone) = remove_each(images, wanted, |id| async move { self.remove(&id).await }).await;
-        if !gone.is_empty() {
-            let left: BTreeSet<String> = self.list().await?.iter().flat_map(repositories).gather();
-            let is_needed = |name: &str| left.contains(name) || !gone.contains(name);
-            // Earlier releases wrote entries under the names of gateways.
-            self.change_access(|access| {
-                access.retain(|name, _| is_needed(Gateway::cluster_name(name).unwrap_or(name)))
-            })?;
-        }
-        Ok(freed)
+    async fn remove_if_unused(&self, id: &str) -> ImageResult<()> {
+        let Some((_, image)) = self.list_unused().await?.into_iter().find(|(_, image)| image.id == id) else {
+            return Ok(());
+        };
+        self.remove(id).await?;
+        tracing::info!(image = id, "unused image removed");
+        let gone: BTreeSet<String> = repositories(&image).gather();
+        let left: BTreeSet<String> = self.list().await?.iter().flat_map(repositories).gather();
+        let is_needed = |name: &str| left.contains(name) || !gone.contains(name);
+        // Earlier releases wrote entries under the names of gateways.
+        self.change_access(|access| access.retain(|name, _| is_needed(Gateway::cluster_name(name).unwrap_or(name))))
     }
 
     fn change_access<T>(&self, change: impl FnOnce(&mut BTreeMap<String, Access>) -> T) -> ImageResult<T> {
@@ -357,29 +303,34 @@ impl Images for RemoteImages {
         Box::pin(async move { self.endpoint.end("RemoveImage", &request, CHANGE_TIMEOUT).await.map_err(failed) })
     }
 
-    fn remove_unused(&self) -> BoxFuture<'_, ImageResult<u64>> {
-        Box::pin(async move { self.remove_until(self.unused().await?, u64::MAX).await })
+    fn unused(&self) -> BoxFuture<'_, ImageResult<(PathBuf, Vec<Unused>)>> {
+        Box::pin(async move {
+            let disks: wire::ImageFsInfoResponse = self.endpoint.query("ImageFsInfo", &()).await.map_err(failed)?;
+            let folder = disks.image_filesystems.into_iter().find_map(|disk| disk.mountpoint).unwrap_or_default();
+            let images = self.list_unused().await?;
+            let access = self.access.lock();
+            let describe = |(since, image): (Instant, Image)| {
+                let is_pulled = repositories(&image).any(|name| access.contains_key(&name) || is_in_domain(&name));
+                Unused {
+                    bytes: image.size,
+                    is_imported: !is_pulled,
+                    is_young: since.elapsed() < self.thresholds.minimum_age,
+                    is_expired: self.thresholds.is_expired(since, Instant::now()),
+                    image,
+                }
+            };
+            Ok((PathBuf::from(folder.value), images.into_iter().map(describe).collect()))
+        })
+    }
+
+    fn remove_unused<'a>(&'a self, id: &'a str) -> BoxFuture<'a, ImageResult<()>> {
+        Box::pin(self.remove_if_unused(id))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt;
-
     use super::*;
-
-    #[test]
-    fn collection_continues_after_an_image_that_cannot_be_removed() {
-        let unused = ["stuck", "old", "new"].map(|id| {
-            let repo_tags = vec![format!("example.com/{id}:1")];
-            (Instant::now(), image(wire::Image { id: id.to_owned(), repo_tags, size: 10, ..wire::Image::default() }))
-        });
-        let remove = |id: String| {
-            std::future::ready(if id == "stuck" { Err(failed(io::Error::other("image is in use"))) } else { Ok(()) })
-        };
-        let outcome = remove_each(unused.into(), 10, remove).now_or_never();
-        assert_eq!(outcome, Some((10, BTreeSet::from(["example.com/old".to_owned()]))));
-    }
 
     #[test]
     fn volumes_are_read_from_a_verbose_status() {

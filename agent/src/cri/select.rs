@@ -65,9 +65,9 @@ impl External {
         Ok(Some(Self { runtime, images: Arc::new(images) }))
     }
 
-    /// The tasks of both. `report` gets the shortage of space that removing images did not end. Never returns.
-    pub(crate) async fn run(self, report: impl Fn(String)) {
-        tokio::join!(Box::pin(self.runtime.run_tasks()), Box::pin(self.images.collect(report)));
+    /// Never returns.
+    pub(crate) async fn run(self) {
+        Box::pin(self.runtime.run_tasks()).await;
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::ordering::Gather;
+use coracle_common::room::{Amount, Grant, Purpose};
 use coracle_host::tree::{self, Copier, CopyError, Progress, RestingPart};
 use coracle_runtime::Runtime;
 
@@ -94,6 +95,8 @@ pub(crate) struct Pace<'a> {
     target: &'a Path,
     /// Where the room was checked last.
     checked: Option<Progress>,
+    /// The room for the rest of the pass.
+    grant: Option<Grant>,
     synced: u64,
     /// Spent on syncs, which the last pass does not make.
     waited: Duration,
@@ -102,22 +105,21 @@ pub(crate) struct Pace<'a> {
 impl Node {
     /// Fails unless `bytes` more fit above the eviction threshold of the disk that has the target's parent.
     pub(crate) fn check_room(&self, target: &Path, bytes: u64) -> Result<(), Failure> {
-        let disk = usage::of_file_system(&target.with_file_name(""))?;
-        let reserve = (self.reserve)(&disk);
-        for (needed, spare, unit, is_counted) in [
-            (
-                bytes.saturating_add(2 * ROOM_STEP.0) >> 20,
-                disk.available_bytes.saturating_sub(reserve.0) >> 20,
-                "MiB",
-                disk.capacity_bytes > 0,
-            ),
-            (2 * ROOM_STEP.1, disk.inodes_free.saturating_sub(reserve.1), "inodes", disk.inodes > 0),
-        ] {
-            if is_counted && spare < needed {
-                return Err(Failure::NoRoom { needed, spare, unit });
+        self.grant(target, bytes).map(drop)
+    }
+
+    fn grant(&self, target: &Path, bytes: u64) -> Result<Grant, Failure> {
+        let folder = target.with_file_name("");
+        let (kept_bytes, kept_inodes) = (self.reserve)(&usage::of_file_system(&folder)?);
+        let needed = Amount { bytes: bytes.saturating_add(2 * ROOM_STEP.0), inodes: 2 * ROOM_STEP.1 };
+        let purpose = Purpose::Copy(Amount { bytes: kept_bytes, inodes: kept_inodes });
+        purpose.grant_blocking(&folder, needed).map_err(|refusal| {
+            let spare = refusal.available.minus(refusal.kept);
+            match refusal.lack.bytes {
+                0 => Failure::NoRoom { needed: needed.inodes, spare: spare.inodes, unit: "inodes" },
+                _ => Failure::NoRoom { needed: needed.bytes >> 20, spare: spare.bytes >> 20, unit: "MiB" },
             }
-        }
-        Ok(())
+        })
     }
 }
 
@@ -282,7 +284,7 @@ impl Order<'_> {
 
 impl<'a> Pace<'a> {
     pub fn new(node: &'a Node, target: &'a Path) -> Self {
-        Self { node, target, checked: None, synced: 0, waited: Duration::ZERO }
+        Self { node, target, checked: None, grant: None, synced: 0, waited: Duration::ZERO }
     }
 
     /// `rest`: the bytes that are still to be written.
@@ -296,7 +298,9 @@ impl<'a> Pace<'a> {
             return Ok(());
         }
         self.checked = Some(progress);
-        self.node.check_room(self.target, rest)
+        drop(self.grant.take());
+        self.grant = Some(self.node.grant(self.target, rest)?);
+        Ok(())
     }
 
     pub fn sync_in_steps(&mut self, progress: Progress) -> Result<(), Failure> {

@@ -67,8 +67,8 @@ impl Preallocator {
 
     /// A spare only saves time, so it does not take the space that the active segment or a snapshot needs.
     fn has_room(&self) -> bool {
-        let Ok(disk) = nix::sys::statvfs::statvfs(&self.dir) else { return true };
-        u128::from(disk.blocks_available()) * u128::from(disk.fragment_size()) >= 4 * u128::from(self.size)
+        let wanted = coracle_common::room::Amount::of_bytes(self.size.saturating_mul(4));
+        coracle_common::room::measure(&self.dir).ok().and_then(|space| space.lack(wanted)).is_none()
     }
 
     /// Ends a fill that is under way and waits for its thread.

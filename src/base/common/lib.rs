@@ -30,7 +30,7 @@
 //! | [`query`] | query strings |
 //! | [`routes`] | every route of Coracle's own, and who may call it |
 //! | [`server_hints`] | addresses of servers that the administrator has supplied |
-//! | [`room`] | whether a snapshot or a binary fits on its disk |
+//! | [`room`] | the owner of each disk: its free space, grants of room, and the order of reclaiming |
 //! | [`status`] | the parts of a server's status |
 //! | [`upgrade`] | releases, and the protocol by which servers upgrade a machine |
 #![forbid(unsafe_code)]

@@ -111,6 +111,8 @@ routes! {
     KUBELET_NAMESPACES: Api "POST" "/coracle/kubelet/namespaces", Nodes;
     /// Takes a list of `NAME@DIGEST`, and maps those that the cluster lacks to whether it has a record of their removal.
     KUBELET_REMOVED_IMAGES: Api "POST" "/coracle/kubelet/removed-images", Nodes;
+    /// Takes a list of names and IDs of images, and returns those that no workload has.
+    KUBELET_UNNAMED_IMAGES: Api "POST" "/coracle/kubelet/unnamed-images", Nodes;
     /// Returns an imported image of the backup, or one of its layers, to a node that may have it.
     KUBELET_SAVED_IMAGE: Api "POST" "/coracle/kubelet/saved-image", Nodes;
     CERTIFICATES: Api "GET" "/coracle/v1/certificates", Readers;

@@ -1,10 +1,10 @@
 //! What an image may make this process hold and write.
 
 use std::io::{self, Read};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
+use std::path::Path;
 
-use coracle_common::files::block_size;
-use coracle_common::room::is_short_of_disk;
+use coracle_common::room::{Amount, Purpose};
 use nix::errno::Errno;
 
 /// Bytes of an archive that belong to no file, and that may follow its end.
@@ -16,14 +16,9 @@ pub const SMALL: u64 = 64 << 20;
 
 /// Refuses what would leave the disk of `folder` so full, of bytes or files, that others suffer.
 pub fn check_room(folder: impl AsFd, bytes: u64) -> io::Result<()> {
-    let disk = nix::sys::statvfs::fstatvfs(folder)?;
-    let available = disk.blocks_available().saturating_mul(block_size(&disk));
-    let left = available.checked_sub(bytes);
-    // File systems that make inodes as needed have no number of them.
-    let inodes = disk.files() == 0 || disk.files_available() > disk.files() / 20;
-    let fits =
-        inodes && left.is_some_and(|left| !is_short_of_disk(left, disk.blocks().saturating_mul(block_size(&disk))));
-    if fits { Ok(()) } else { Err(Errno::ENOSPC.into()) }
+    let path = format!("/proc/self/fd/{}", folder.as_fd().as_raw_fd());
+    let granted = Purpose::Image.grant_blocking(Path::new(&path), Amount::of_bytes(bytes));
+    granted.map(drop).map_err(|_| Errno::ENOSPC.into())
 }
 
 /// Reads what is not needed, such as the zeros behind an archive. Compressed, they could go on for ever.

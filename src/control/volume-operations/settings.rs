@@ -45,7 +45,8 @@ impl Settings {
         matches!(self.destination, Destination::S3 | Destination::Folder(_))
     }
 
-    pub(crate) fn image(&self) -> String {
+    /// The image of restic.
+    pub fn image(&self) -> String {
         match (&self.image, &stamp().restic_digest) {
             (Some(image), _) => image.clone(),
             (None, Some(digest)) => format!("{IMAGE}@{digest}"),

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::clock;
+use coracle_common::room::Amount;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
@@ -15,7 +16,7 @@ use jiff::Timestamp;
 use crate::Registry;
 use crate::catalog::Catalog;
 use crate::error::Result;
-use crate::files::Folder;
+use crate::files::{Entry, Folder};
 use crate::names::{Digest, Space};
 use crate::retention::{self, Urgency};
 use crate::room::MAX_FILES;
@@ -42,36 +43,46 @@ impl Registry {
         reclaim.boxed()
     }
 
-    /// The most bytes that reclaiming can free in a namespace. This blocks.
-    pub(crate) fn reclaimable(&self, space: &Space, mut catalog: Catalog) -> Result<u64> {
-        for key in retention::unneeded(&catalog, &BTreeSet::new(), Urgency::Unfinished, Timestamp::now()) {
-            catalog.manifests.remove(&key);
+    /// The most that reclaiming at this urgency can free in a namespace, beside its trash. This blocks.
+    pub(crate) fn unneeded_size(&self, space: &Space, catalog: &Catalog, urgency: Urgency) -> Result<Amount> {
+        let mut remaining = catalog.clone();
+        if !space.is_current(self.backend.store())? {
+            remaining.manifests.clear();
         }
-        let kept = catalog.files();
-        let mut bytes = self.files.size(space, Folder::Trash)?;
+        for key in retention::unneeded(catalog, &BTreeSet::new(), urgency, Timestamp::now()) {
+            remaining.manifests.remove(&key);
+        }
+        let kept = remaining.files();
+        let mut size = Amount::default();
         for folder in [Folder::Blobs, Folder::Partial] {
             for entry in self.files.entries(space, folder)? {
                 let is_kept = Digest::from_hex(&entry.name).is_some_and(|digest| kept.contains_key(&digest));
-                if !is_kept && entry.age >= Urgency::Unfinished.grace() {
-                    bytes += entry.size;
+                if !is_kept && entry.age >= urgency.grace() {
+                    size = size.plus(Amount { bytes: entry.size, inodes: 1 });
                 }
             }
         }
-        Ok(bytes)
+        Ok(size)
     }
 
-    /// Removes files from the trash of all namespaces until the disk has this many bytes available. This blocks.
-    pub(crate) fn empty_trash_until(&self, available: u64) -> Result<()> {
-        for space in self.files.spaces()? {
-            for entry in self.files.entries(&space, Folder::Trash)? {
-                if self.disk()?.available >= available {
-                    return Ok(());
-                }
-                self.files.remove(&space, Folder::Trash, &entry.name)?;
-                self.usage.lock().remove(&space);
+    /// The trash, without the files that a restored snapshot lists again. This blocks.
+    pub(crate) fn unlisted_trash(&self, space: &Space, catalog: &Catalog) -> Result<Vec<Entry>> {
+        let listed = catalog.files();
+        let mut entries = self.files.entries(space, Folder::Trash)?;
+        entries.retain(|entry| !Digest::from_hex(&entry.name).is_some_and(|digest| listed.contains_key(&digest)));
+        Ok(entries)
+    }
+
+    /// This needs no majority.
+    pub(crate) async fn empty_trash(self: &Arc<Self>, space: &Space) -> Result<()> {
+        self.inspect(space, |this, space, catalog| {
+            for entry in this.unlisted_trash(space, &catalog)? {
+                this.files.remove(space, Folder::Trash, &entry.name)?;
             }
-        }
-        Ok(())
+            this.usage.lock().remove(space);
+            Ok(())
+        })
+        .await
     }
 
     /// Removes the records of the manifests that are not kept, or all if the namespace is gone. Returns their number.

@@ -8,6 +8,7 @@ use coracle_apimachinery::quantity::{Notation, Quantity};
 use coracle_apimachinery::status::{ServerFailure, Status};
 use coracle_common::cluster_images::{ErrorEntry, Errors, MAX_MANIFEST};
 use coracle_common::partial_file::ReceiveError;
+use coracle_common::room::NoRoom;
 use coracle_image_format::format_size;
 use coracle_storage::objects::ObjectError;
 use coracle_store::StoreError;
@@ -126,6 +127,13 @@ impl From<ReceiveError> for Error {
             ReceiveError::Io(error) => Self::Io(error),
             other => Self::WrongContent(other),
         }
+    }
+}
+
+/// A client does not learn the path.
+impl From<NoRoom> for Error {
+    fn from(refusal: NoRoom) -> Self {
+        Self::DiskFull { available: refusal.available.bytes, bytes: refusal.needed.bytes, reserve: refusal.kept.bytes }
     }
 }
 

@@ -15,7 +15,7 @@
 //! | `uploads` | the requests of an upload |
 //! | `partial` | unfinished files: their one writer, and their room |
 //! | `files` | the folders of a namespace, and their trash |
-//! | `room` | the quota and the free disk space |
+//! | `room` | the quota, and what the owner of the disk grants and may reclaim |
 //! | `manifests` | the requests for manifests |
 //! | `references` | what a manifest refers to |
 //! | `copies` | files that this server fetches from others, and the wait for a majority |
@@ -24,8 +24,10 @@
 //! | `tombstones` | the records of removed images, which hide their files |
 //! | `purge` | erases removed images on servers and nodes |
 //! | `purge_log` | each server's copy of the purges, which a restore repeats |
+//! | `inventory` | the files that a backup needs |
 //! | `listing` | lists of images, tags and referrers |
 //! | `retention` | which manifests are kept |
+//! | `imports` | which imported images of a node no workload names |
 //! | `collection` | removes records and files that nothing needs |
 //! | `removal` | keeps a server from leaving with the last copy of a file |
 //! | `upkeep` | the task that completes this server's files and collects |
@@ -38,6 +40,8 @@ mod copies;
 mod error;
 mod files;
 mod host;
+mod imports;
+mod inventory;
 mod listing;
 mod manifests;
 mod names;
@@ -68,6 +72,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use catalog::has_images;
 pub use host::{Host, Server};
+pub use inventory::{Inventory, open_file};
 pub use purge_log::repeat_purges;
 
 use crate::error::{Error, Result};

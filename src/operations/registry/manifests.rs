@@ -192,7 +192,7 @@ impl Registry {
 
     async fn store_file(self: &Arc<Self>, space: &Space, blob: &Blob, bytes: Bytes) -> Result<()> {
         let name = random_name();
-        self.make_room(space, Usage { bytes: blob.size, files: 1 }, Limits::QuotaAndDisk).await?;
+        let _grant = self.make_room(space, Usage { bytes: blob.size, files: 1 }, Limits::QuotaAndDisk).await?;
         self.create_partial(space, &name).await?;
         let partial = self.open_partial(space, &name, None).await?;
         let partial = self.receive(partial, Body::full(bytes), Limits::QuotaAndDisk).await?;

@@ -185,16 +185,14 @@ impl Registry {
         }
         let more = Usage { bytes, files: 0 };
         let attempt = self.blocking(move |this| {
-            if this.check_room(&partial.space, more, limits).is_err() {
-                return Ok((partial, Some(frames)));
-            }
+            let Ok(_grant) = this.check_room(&partial.space, more, limits) else { return Ok((partial, Some(frames))) };
             partial.append(this, &frames)?;
             Ok((partial, None))
         });
         let (mut partial, refused) = attempt.await?;
         let Some(frames) = refused else { return Ok(partial) };
         match self.make_room(&partial.space.clone(), more, limits).await {
-            Ok(()) => self.blocking(move |this| partial.append(this, &frames).map(|()| partial)).await,
+            Ok(_grant) => self.blocking(move |this| partial.append(this, &frames).map(|()| partial)).await,
             Err(error @ (Error::OverQuota { .. } | Error::DiskFull { .. })) => {
                 // The file cannot be finished, and would keep smaller pushes out.
                 self.cancel(partial).await?;

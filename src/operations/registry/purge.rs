@@ -31,7 +31,7 @@ const ERASE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The other images, or the pods, that a response names.
 const NAMED: usize = 10;
 /// The longest `NAME@DIGEST` in a list of JSON fits.
-const NAME_BYTES_MAX: usize = 512;
+pub const NAME_BYTES_MAX: usize = 512;
 
 /// Images that are marked as purged.
 struct Marked {
@@ -215,7 +215,7 @@ impl Registry {
         tokio::time::timeout(ERASE_TIMEOUT, erase).await.map_err(|_| failed("it has not responded".to_owned()))?
     }
 
-    /// Deletes this server's files of purged images.
+    /// Deletes this server's files of purged images, and those in its backups.
     pub(crate) async fn erase(self: &Arc<Self>, space: &Space) -> Result<()> {
         // A store that is behind would lack the purge, or a later push of the same files.
         self.backend.barrier().await?;
@@ -236,7 +236,9 @@ impl Registry {
             // On a full disk, the erasure makes room for this.
             this.purge_log.save(space, &catalog)
         })
-        .await
+        .await?;
+        let failed = |error| Error::Api(Status::unavailable(format!("a backup still has the image: {error}")));
+        self.host.erase_backups().await.map_err(failed)
     }
 
     /// The files of purged images that this server still has, also unfinished and damaged ones. This blocks.

@@ -36,7 +36,7 @@ type Key<'a> = (&'a String, &'a Digest);
 /// For each manifest, some others of its repository.
 type Edges<'a> = BTreeMap<Key<'a>, Vec<&'a Digest>>;
 
-/// What a collection gives up early because a push needs the room. Each step includes the previous ones.
+/// What a collection gives up early because the room is needed. Each step includes the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
     Routine,
@@ -155,14 +155,20 @@ pub fn digests_after<'a>(json: &'a [u8], prefix: &'a str) -> impl Iterator<Item 
 
 /// Those of the `candidates` that occur in a pod or a workload of any namespace, under any registry's name. This blocks.
 pub fn find_used(store: &Store, candidates: &BTreeSet<Digest>) -> Result<BTreeSet<Digest>> {
-    let objects = Objects::new(store.clone()).pinned()?;
     let mut used = BTreeSet::new();
+    visit_users(store, &mut |json| used.extend(digests_after(json, "@").filter(|it| candidates.contains(it))))?;
+    Ok(used)
+}
+
+/// Passes every pod and workload to `visit`. This blocks.
+pub fn visit_users(store: &Store, visit: &mut dyn FnMut(&[u8])) -> Result<()> {
+    let objects = Objects::new(store.clone()).pinned()?;
     for (group, plural) in USERS {
         let read = objects.scan(group, plural, "").raw(|item| {
-            used.extend(digests_after(item.json, "@").filter(|digest| candidates.contains(digest)));
+            visit(item.json);
             Ok(())
         });
         coracle_storage::objects::required(read).map_err(Error::Api)?;
     }
-    Ok(used)
+    Ok(())
 }

@@ -1,10 +1,13 @@
-//! The quota of a namespace, and the free space of the disk.
+//! The quota of a namespace, and the registry's dealings with the owner of its disk.
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
-use coracle_common::files::block_size;
-use coracle_common::room::{EVICTION_MAX, EVICTION_PERCENT};
+use coracle_common::room::{self, Amount, Consumer, Grant, Item, Kind, Purpose};
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::Registry;
@@ -17,6 +20,8 @@ use crate::retention::Urgency;
 const DEFAULT_QUOTA: u64 = 20 << 30;
 /// The files of one namespace on one server.
 pub const MAX_FILES: usize = 20_000;
+/// How long a survey waits for a majority, without which only the trash can go.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the folders of a namespace hold, including unfinished files and the trash.
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,41 +41,10 @@ pub enum Limits {
     Disk,
 }
 
-/// The space of the registry's disk, in bytes.
-#[derive(Clone, Copy, Debug)]
-pub struct Disk {
-    pub available: u64,
-    /// What pushes leave free. It is twice the default threshold of evictions, so that a push causes none.
-    pub reserve: u64,
-}
-
-impl Disk {
-    fn new(available: u64, size: u64) -> Self {
-        Self { available, reserve: 2 * (size / 100 * u64::from(EVICTION_PERCENT)).min(EVICTION_MAX) }
-    }
-
-    fn check(self, bytes: u64, reclaimable: u64) -> Result<()> {
-        let Self { available, reserve } = self;
-        if available.saturating_add(reclaimable) >= bytes.saturating_add(reserve) {
-            Ok(())
-        } else {
-            Err(Error::DiskFull { available, bytes, reserve })
-        }
-    }
-}
-
 impl Registry {
     pub(crate) fn quota(&self, space: &Space) -> Result<u64> {
         let own = self.host.configured_limit(&format!("{}.images", space.namespace()))?;
         Ok(own.or(self.host.configured_limit("_others.images")?).unwrap_or(DEFAULT_QUOTA))
-    }
-
-    /// Measures the disk. A file system that reports no size counts as unlimited.
-    pub(crate) fn disk(&self) -> Result<Disk> {
-        let folder = self.files.root.ancestors().find(|folder| folder.exists()).unwrap_or(&self.files.root);
-        let disk = nix::sys::statvfs::statvfs(folder).map_err(std::io::Error::from)?;
-        let [available, size] = [disk.blocks_available(), disk.blocks()].map(|n| n.saturating_mul(block_size(&disk)));
-        Ok(Disk::new(if size == 0 { u64::MAX } else { available }, size))
     }
 
     /// Reads the folders of a namespace, which blocks.
@@ -85,21 +59,26 @@ impl Registry {
         Ok(usage)
     }
 
-    /// Checks that `more` fits, which blocks.
-    pub(crate) fn check_room(&self, space: &Space, more: Usage, limits: Limits) -> Result<()> {
+    /// Grants `more` if it fits now, which blocks.
+    pub(crate) fn check_room(&self, space: &Space, more: Usage, limits: Limits) -> Result<Grant> {
         if limits == Limits::QuotaAndDisk {
-            let known = self.usage.lock().get(space).copied();
-            let usage = known.map_or_else(|| self.measure(space), Ok)?;
-            let usage = *self.usage.lock().entry(space.clone()).or_insert(usage);
-            let quota = self.quota(space)?;
-            if usage.bytes.saturating_add(more.bytes) > quota {
-                return Err(Error::OverQuota { namespace: space.namespace().to_owned(), quota });
-            }
-            if usage.files + more.files > MAX_FILES {
-                return Err(Error::TooMany { what: "layers and other files", limit: MAX_FILES });
-            }
+            self.check_quota(space, more)?;
         }
-        self.disk()?.check(more.bytes, 0)
+        Ok(Purpose::Push.try_grant(&self.files.root, Amount::of_bytes(more.bytes))?)
+    }
+
+    fn check_quota(&self, space: &Space, more: Usage) -> Result<()> {
+        let known = self.usage.lock().get(space).copied();
+        let usage = known.map_or_else(|| self.measure(space), Ok)?;
+        let usage = *self.usage.lock().entry(space.clone()).or_insert(usage);
+        let quota = self.quota(space)?;
+        if usage.bytes.saturating_add(more.bytes) > quota {
+            return Err(Error::OverQuota { namespace: space.namespace().to_owned(), quota });
+        }
+        if usage.files + more.files > MAX_FILES {
+            return Err(Error::TooMany { what: "layers and other files", limit: MAX_FILES });
+        }
+        Ok(())
     }
 
     /// Counts what has been written.
@@ -110,68 +89,107 @@ impl Registry {
         }
     }
 
-    /// Refuses what cannot fit even after reclaiming, and returns whether it fits without. Nothing is removed.
-    pub(crate) async fn check_fit(self: &Arc<Self>, space: &Space, more: Usage, limits: Limits) -> Result<bool> {
-        if self.recheck(space, more, limits).await.is_ok() {
-            return Ok(true);
+    /// Refuses what cannot fit even after reclaiming. Nothing is removed, and nothing is promised to a client that may never send it.
+    pub(crate) async fn check_fit(self: &Arc<Self>, space: &Space, more: Usage, limits: Limits) -> Result<()> {
+        if limits == Limits::QuotaAndDisk && self.recheck_quota(space, more).await.is_err() {
+            let check = self.inspect(space, move |this, space, catalog| {
+                let unneeded = this.unneeded_size(space, &catalog, Urgency::Unfinished)?.bytes;
+                let reclaimable = unneeded + this.files.size(space, Folder::Trash)?;
+                let quota = this.quota(space)?;
+                if this.measure(space)?.bytes.saturating_sub(reclaimable).saturating_add(more.bytes) > quota {
+                    return Err(Error::OverQuota { namespace: space.namespace().to_owned(), quota });
+                }
+                Ok(())
+            });
+            check.await?;
         }
-        self.inspect(space, move |this, space, catalog| {
-            let own = this.reclaimable(space, catalog)?;
-            let mut others = 0;
-            for other in this.files.spaces()?.iter().filter(|other| *other != space) {
-                others += this.files.size(other, Folder::Trash)?;
-            }
-            let quota = this.quota(space)?;
-            let remaining = this.measure(space)?.bytes.saturating_sub(own);
-            if limits == Limits::QuotaAndDisk && remaining.saturating_add(more.bytes) > quota {
-                return Err(Error::OverQuota { namespace: space.namespace().to_owned(), quota });
-            }
-            this.disk()?.check(more.bytes, own + others).map(|()| false)
-        })
-        .await
+        Ok(Purpose::Push.check_possible(&self.files.root, Amount::of_bytes(more.bytes)).boxed().await?)
     }
 
-    /// Checks that `more` fits, if necessary after removing what nothing needs. What is least valuable goes first.
-    pub(crate) async fn make_room(self: &Arc<Self>, space: &Space, more: Usage, limits: Limits) -> Result<()> {
-        /// Bytes that are freed beyond the shortage, so that the next pieces of an upload fit too.
-        const SLACK: u64 = 16 << 20;
-        if self.check_fit(space, more, limits).await? {
-            return Ok(());
-        }
-        for urgency in Urgency::STEPS {
-            self.reclaim(space, urgency).await?;
-            if let Err(Error::DiskFull { reserve, .. }) = self.recheck(space, more, limits).await {
-                self.blocking(move |this| this.empty_trash_until(reserve + more.bytes + SLACK)).await?;
+    /// Grants `more`, if necessary after removing what nothing needs. For its quota, a namespace gives up only its own files.
+    pub(crate) async fn make_room(self: &Arc<Self>, space: &Space, more: Usage, limits: Limits) -> Result<Grant> {
+        if limits == Limits::QuotaAndDisk && self.recheck_quota(space, more).await.is_err() {
+            self.check_fit(space, more, limits).await?;
+            for urgency in Urgency::STEPS {
+                self.reclaim(space, urgency).await?;
+                if self.recheck_quota(space, more).await.is_ok() {
+                    break;
+                }
             }
-            if self.recheck(space, more, limits).await.is_ok() {
-                return Ok(());
-            }
+            self.recheck_quota(space, more).await?;
         }
-        self.recheck(space, more, limits).await
+        Ok(Purpose::Push.grant(&self.files.root, Amount::of_bytes(more.bytes)).boxed().await?)
     }
 
     /// Measures again before it refuses, because the running count includes files that replaced equal ones.
-    async fn recheck(self: &Arc<Self>, space: &Space, more: Usage, limits: Limits) -> Result<()> {
+    async fn recheck_quota(self: &Arc<Self>, space: &Space, more: Usage) -> Result<()> {
         let space = space.clone();
         self.blocking(move |this| {
-            this.check_room(&space, more, limits).or_else(|_| {
+            this.check_quota(&space, more).or_else(|_| {
                 this.usage.lock().remove(&space);
-                this.check_room(&space, more, limits)
+                this.check_quota(&space, more)
             })
         })
         .await
     }
+
+    /// What a namespace could give up. Images that a workload names are counted too, and are spared by the removal.
+    async fn items_of(self: &Arc<Self>, space: &Space) -> Result<Vec<Item<'static>>> {
+        let sizes = self.inspect(space, |this, space, catalog| {
+            let trash = this.unlisted_trash(space, &catalog)?;
+            let trash = Amount { bytes: trash.iter().map(|entry| entry.size).sum(), inodes: trash.len() as u64 };
+            let untagged = this.unneeded_size(space, &catalog, Urgency::Untagged)?;
+            Ok([trash, untagged, this.unneeded_size(space, &catalog, Urgency::Unfinished)?.minus(untagged)])
+        });
+        let kinds = [Kind::RemovedImage, Kind::SupersededImage, Kind::AbandonedPush];
+        let mut items = Vec::new();
+        for ((urgency, kind), size) in Urgency::STEPS.into_iter().zip(kinds).zip(sizes.await?) {
+            let (this, space) = (self.clone(), space.clone());
+            let removal = async move {
+                let removed = match urgency {
+                    Urgency::Trash => this.empty_trash(&space).await,
+                    _ => this.reclaim(&space, urgency).await,
+                };
+                if let Err(error) = removed {
+                    let namespace = space.namespace();
+                    tracing::warn!(namespace, error = error.explain(), "failed to remove unneeded pushed images");
+                }
+            };
+            if size != Amount::default() {
+                items.push(Item::new(kind, size, removal));
+            }
+        }
+        Ok(items)
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_push_leaves_twice_the_threshold_of_evictions() {
-        assert!(Disk::new(3000, 10_000).check(2000, 0).is_ok());
-        assert!(Disk::new(3000, 10_000).check(2001, 0).is_err());
-        assert!(Disk::new(900, 10_000).check(0, 0).is_err());
-        assert_eq!(Disk::new(1 << 40, 1 << 41).reserve, 4 << 30);
+impl Consumer for Registry {
+    fn items(self: Arc<Self>, disk: PathBuf, _: Kind) -> BoxFuture<'static, Vec<Item<'static>>> {
+        async move {
+            let spaces = self.blocking(move |this| {
+                Ok(if room::frees_space_for(&this.files.root, &disk) { this.files.spaces()? } else { Vec::new() })
+            });
+            let mut items = Vec::new();
+            for space in spaces.await.unwrap_or_default() {
+                match self.items_of(&space).await {
+                    Ok(own) => items.extend(own),
+                    Err(error) => {
+                        tracing::warn!(
+                            namespace = space.namespace(),
+                            error = error.explain(),
+                            "failed to measure pushed images"
+                        );
+                    }
+                }
+            }
+            let needs_majority = items.iter().any(|item| item.kind != Kind::RemovedImage);
+            if needs_majority
+                && !matches!(tokio::time::timeout(BARRIER_TIMEOUT, self.backend.barrier()).await, Ok(Ok(_)))
+            {
+                items.retain(|item| item.kind == Kind::RemovedImage);
+            }
+            items
+        }
+        .boxed()
     }
 }

@@ -329,7 +329,7 @@ async fn the_files_and_the_unfinished_uploads_of_a_namespace_are_bounded() {
     assert!(!oldest.exists());
 
     let too_many = Usage { bytes: 0, files: MAX_FILES };
-    let refusal = cluster.servers[0].make_room(&cluster.shop(), too_many, Limits::QuotaAndDisk).await.unwrap_err();
+    let refusal = cluster.servers[0].make_room(&cluster.shop(), too_many, Limits::QuotaAndDisk).await.err().unwrap();
     assert!(refusal.to_string().contains("20000 layers"), "{refusal}");
 }
 
@@ -397,7 +397,7 @@ async fn room_is_made_from_the_trash_first_and_not_at_all_for_a_push_that_cannot
 
     cluster.upload(0, &"5".repeat(9000)).await.expect(403);
     let huge = Usage { bytes: u64::MAX / 2, files: 0 };
-    let refusal = cluster.servers[0].make_room(&cluster.shop(), huge, Limits::Disk).await.unwrap_err();
+    let refusal = cluster.servers[0].make_room(&cluster.shop(), huge, Limits::Disk).await.err().unwrap();
     assert_eq!(refusal.into_response().status(), 507);
     assert!(cluster.file(0, Folder::Trash, &trashed).exists());
 

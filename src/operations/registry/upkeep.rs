@@ -157,7 +157,7 @@ impl Registry {
             }
         }
         self.partials.forget_idle();
-        self.blocking(|this| this.empty_trash_until(2 * this.disk()?.reserve)).await
+        Ok(())
     }
 
     /// Erases the purged files of a namespace, and fetches those that this server lacks.

@@ -66,7 +66,7 @@ impl Registry {
         }
         let name = resumed.map_or_else(random_name, |digest| digest.hex().to_owned());
         let id = UploadId { server: self.host.id(), name };
-        self.make_room(&call.space, Usage { bytes: 0, files: 1 }, Limits::QuotaAndDisk).await?;
+        let _grant = self.make_room(&call.space, Usage { bytes: 0, files: 1 }, Limits::QuotaAndDisk).await?;
         self.limit_uploads(&call.space).await?;
         let length = self.create_partial(&call.space, &id.name).await?;
         match whole {

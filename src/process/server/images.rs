@@ -8,9 +8,12 @@ use coracle_apimachinery::status::Status;
 use coracle_apiserver::ApiServer;
 use coracle_apiserver::nodes::image_copies;
 use coracle_apiserver::transport::protocols::Protocols;
+use coracle_backup::offsite::Offsite;
+use coracle_backup::offsite::options::Options;
 use coracle_common::cluster_images::Copies;
 use coracle_common::routes;
 use coracle_registry::{FOLDER, Host, Registry, Server};
+use futures::TryStreamExt;
 use futures::future::{BoxFuture, FutureExt};
 use http::{Request, Response};
 
@@ -22,6 +25,7 @@ use crate::startup::Readiness;
 struct ServerHost {
     cluster: Cluster,
     api: ApiServer,
+    offsite: Offsite,
 }
 
 impl Host for ServerHost {
@@ -54,18 +58,39 @@ impl Host for ServerHost {
     fn remove_copies<'a>(&'a self, namespace: &'a str, is_purge: bool) -> BoxFuture<'a, Result<Copies, Status>> {
         image_copies::remove(&self.api, namespace, is_purge).boxed()
     }
+
+    fn backed_up<'a>(&'a self, name: &'a str, size: u64) -> BoxFuture<'a, io::Result<Option<Body>>> {
+        Box::pin(async move {
+            let stream = self.offsite.pushed_file(name, size).await.map_err(flatten)?;
+            Ok(stream.map(|stream| Body::stream(stream.err_into())))
+        })
+    }
+
+    fn erase_backups(&self) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async { self.offsite.erase_purged().await.map_err(flatten) })
+    }
+}
+
+fn flatten(error: anyhow::Error) -> io::Error {
+    io::Error::other(format!("{error:#}"))
 }
 
 /// Serves the registry to clients, nodes and the other servers. A witness serves none of them.
 pub(crate) fn attach(api: &ApiServer, protocols: &Protocols, cluster: &Cluster, settings: &Settings) -> Arc<Registry> {
     let folder = settings.data_dir.join(FOLDER);
-    let host = Box::new(ServerHost { cluster: cluster.clone(), api: api.clone() });
+    let offsite = crate::admin::offsite::of_server(cluster, settings, Options::default(), None);
+    let host = Box::new(ServerHost { cluster: cluster.clone(), api: api.clone(), offsite });
     let registry = Registry::new(api.backend().clone(), host, folder, api.shutdown());
     if !settings.is_witness {
         let (for_clients, for_nodes, for_peers) = (registry.clone(), registry.clone(), registry.clone());
         api.add_path(
             routes::KUBELET_REMOVED_IMAGES.path,
             Arc::new(move |request| for_nodes.clone().respond_to_node(request)),
+        );
+        let (for_imports, restic) = (registry.clone(), settings.volumes.image());
+        api.add_path(
+            routes::KUBELET_UNNAMED_IMAGES.path,
+            Arc::new(move |request| for_imports.clone().respond_with_unnamed(request, restic.clone())),
         );
         api.serve_images(Box::new(move |path, request| for_clients.clone().respond(path, request)));
         protocols.on_path(
@@ -78,6 +103,8 @@ pub(crate) fn attach(api: &ApiServer, protocols: &Protocols, cluster: &Cluster, 
 
 /// The registry's upkeep, which begins when the API is ready.
 pub(crate) async fn run(admin: Admin, readiness: Readiness) {
+    // A node that starts on a full disk must find the trash before it gives up anything else.
+    let _consumer = coracle_common::room::register(admin.images.clone());
     // `readiness` holds the sender, so the channel stays open.
     let _ = readiness.waiting.subscribe().wait_for(Option::is_none).await;
     admin.images.keep(admin.settings.node.findings).await;

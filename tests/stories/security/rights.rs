@@ -125,6 +125,8 @@ fn every_route_serves_only_its_callers() {
                 "/coracle/v1/join/holder",
                 "/coracle/kubelet/namespaces",
                 "/coracle/kubelet/removed-images",
+                "/coracle/kubelet/saved-image",
+                "/coracle/kubelet/unnamed-images",
                 "coracle-link/1",
                 "coracle-metered-link/1",
             ],

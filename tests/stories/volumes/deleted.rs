@@ -125,3 +125,50 @@ fn a_full_disk_purges_the_largest_namespace_and_an_uninstall_the_rest() {
     site.cluster.hosts[0].coracle(&["uninstall", "--yes"]).unwrap();
     assert_eq!(std::fs::read_dir(storage).unwrap().count(), 0);
 }
+
+#[test]
+fn a_volume_that_outgrows_its_claim_costs_its_own_pod_and_no_deleted_volume() {
+    let mut site = Site::empty();
+    let server = site.cluster.add(Role::Server, &["--eviction-hard=nodefs.available<30Mi"]);
+    let disk = site.cluster.small_disk(server);
+    site.start(server, false);
+    site.kubectl("create namespace accounts");
+    site.filled("accounts/ledger", &"x".repeat(20 << 20));
+    site.delete_all("pvc --all -A");
+    let mut small = claim("default", "log");
+    small["spec"]["resources"]["requests"]["storage"] = "1Mi".into();
+    site.cluster.apply(0, &small.to_string());
+    site.deploy(
+        "until [ -e /data/go ]; do sleep 1; done; while yes | head -c 3000000 >>/data/log; do sleep 1; done",
+        &["log"],
+        &json!({}),
+    );
+    let folder = site.folder("log");
+    let available = coracle_common::room::measure(&disk.at).unwrap().available.bytes;
+    crate::harness::run(
+        Command::new("fallocate").arg(format!("-l{}", available - (55 << 20))).arg(disk.at.join("foreign")),
+    );
+    std::fs::write(folder.join("go"), "").unwrap();
+    assert_eventually!(120, "the pod is stopped", {
+        let messages = site.kubectl("get pods -ojsonpath={..status.message}");
+        if messages.contains("claim log keeps growing") { Ok(()) } else { Err(messages) }
+    });
+
+    let holds = |site: &Site| site.cluster.hosts[server].log().matches("a volume exceeds its claim").count();
+    site.restart(server);
+    let before = holds(&site);
+    assert_eventually!(
+        120,
+        "the node leaves the rest alone",
+        (holds(&site) > before).then_some(()).ok_or(String::new())
+    );
+    assert_eq!(site.deleted("/origin/claim"), ["ledger"]);
+    assert!(folder.join("log").metadata().unwrap().len() > 20 << 20);
+
+    site.delete_all("deployment/app pvc/log");
+    assert_eventually!(120, "the deleted log is purged, which is enough", {
+        let left = site.deleted("/origin/claim");
+        if left == ["ledger"] && !folder.exists() { Ok(()) } else { Err(format!("{left:?}")) }
+    });
+    drop(site);
+}

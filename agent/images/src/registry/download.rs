@@ -120,6 +120,10 @@ impl Partial {
         File::open(&self.path)
     }
 
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// The content is not needed any more.
     pub fn remove(self) {
         if let Err(error) = fs::remove_file(&self.path) {

@@ -7,29 +7,32 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use coracle_common::room;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::pod_files::{Footprints, PodFiles, SIGNIFICANT, amount};
 use super::rank::{self, PodUsage};
-use super::signals::Shortage;
+use super::signals::{Resource, Shortage};
 
-/// Bounds [`least_gain`], in multiples of [`SIGNIFICANT`].
-const MAX_FACTOR: u64 = 256;
-
-/// The bytes or inodes that are worth evictions. Not the deficit: a file that grows slowly would take one pod after another.
+/// The bytes or inodes that are worth evictions.
 pub fn least_gain(shortage: &Shortage) -> u64 {
-    let significant = amount(SIGNIFICANT, shortage.signal.resource());
-    (shortage.threshold / 4).clamp(significant, significant * MAX_FACTOR)
+    let least = room::least_gain(shortage.wanted());
+    if shortage.signal.resource() == Resource::Inodes { least.inodes } else { least.bytes }
+}
+
+/// The bytes or inodes that the eviction of a pod would free.
+pub(super) fn held(usage: Option<&PodUsage>, shortage: &Shortage) -> u64 {
+    match usage {
+        Some(usage) if usage.is_incomplete => least_gain(shortage),
+        Some(usage) => usage.of(shortage.signal.resource()),
+        None => 0,
+    }
 }
 
 /// Keeps the pods whose files are significant, or none if together they hold less than `least`.
 pub(super) fn select(pods: &mut Vec<(&Pod, Option<PodUsage>)>, shortage: &Shortage, least: u64) {
     let resource = shortage.signal.resource();
-    let held = |usage: &Option<PodUsage>| match usage {
-        Some(usage) if usage.is_incomplete => least_gain(shortage),
-        Some(usage) => usage.of(resource),
-        None => 0,
-    };
+    let held = |usage: &Option<PodUsage>| held(usage.as_ref(), shortage);
     pods.retain(|(pod, usage)| !rank::is_critical(pod) && held(usage) >= amount(SIGNIFICANT, resource));
     if pods.iter().map(|(_, usage)| held(usage)).sum::<u64>() < least {
         pods.clear();
@@ -58,7 +61,7 @@ impl Writers {
 /// Reports the index of the pod and the bytes of each deleted file that is open or mapped on the disk of `dir`. No walk finds them. Blocks.
 pub(super) fn deleted_files(dir: &Path, uids: &[String], limit: Duration, report: &dyn Fn(usize, u64)) {
     // An overlay has its own device number, but the size of the disk below it.
-    let disk_size = |path: &Path| nix::sys::statvfs::statvfs(path).ok().map(|disk| disk.blocks());
+    let disk_size = |path: &Path| room::measure(path).ok().map(|disk| disk.capacity.bytes);
     let mut processes = vec![Vec::new(); uids.len()];
     for process in entries("/proc".into()) {
         // systemd's slices spell a uid with underscores.

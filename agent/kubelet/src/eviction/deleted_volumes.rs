@@ -1,47 +1,72 @@
-//! Purges the data of deleted volumes, so that it costs no pod its place.
+//! Purges the data of deleted volumes when it expires, and watches those of their disks that no eviction signal measures.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use coracle_common::findings::Code;
+use coracle_common::room::{self, Goal, Kind, Outcome};
 use coracle_host::events::EventType;
-use coracle_volumes::Usage;
-use coracle_volumes::deleted::{DeletedVolumes, frees_space_for};
 
-use super::signals::{Resource, Shortage, Signal, Thresholds};
-use super::{EvictionManager, INTERVAL, USAGE_TIMEOUT};
+use super::disk::Crisis;
+use super::growth::{Growth, Level};
+use super::signals::{self, Resource, Signal, Thresholds};
+use super::{EvictionManager, GRACE, INTERVAL};
 
 impl EvictionManager {
     /// Never returns, and has no timer while nothing is kept.
     pub(super) async fn maintain_deleted_volumes(&self) {
-        tokio::join!(self.maintain_deleted(false), self.maintain_deleted(true));
+        tokio::join!(Box::pin(self.maintain_deleted(false)), Box::pin(self.maintain_deleted(true)));
     }
 
     async fn maintain_deleted(&self, is_shared: bool) {
         let deleted = &self.context.volumes.deleted;
+        let mut disks = BTreeMap::<PathBuf, Growth>::new();
         loop {
             // This precedes the report, which thus covers the end of the last volume.
             let is_idle = !deleted.has_any(is_shared);
             self.report_deleted();
             if is_idle {
+                disks.clear();
                 deleted.wait_for_any(is_shared).await;
             } else {
                 tokio::time::sleep(INTERVAL).await;
             }
             let deleted = deleted.clone();
-            let thresholds = self.thresholds.clone();
-            let agent_dir = self.context.config.agent_dir();
-            let wanted_in = move |base: &Path, disk: &Usage| {
-                headroom(&thresholds, disk, &|signal| frees_space_for(base, &disk_of(signal, &agent_dir)))
-            };
-            let agent_dir = self.context.config.agent_dir();
-            let maintain = move || {
-                if !is_shared {
-                    purge_logs_first(&agent_dir, &wanted_in);
-                }
-                deleted.maintain(is_shared, &wanted_in)
-            };
-            let _ = coracle_tasks::spawn_blocking(maintain).await;
+            let watched = self.watches_disk().then(|| self.context.config.agent_dir());
+            let maintain = coracle_tasks::spawn_blocking(move || {
+                let mut bases = deleted.maintain(is_shared);
+                bases.retain(|base| {
+                    is_shared || !watched.as_ref().is_some_and(|disk| room::frees_space_for(base, disk))
+                });
+                bases
+            });
+            for base in maintain.await.unwrap_or_default() {
+                let growth = disks.entry(base.clone()).or_default();
+                Box::pin(self.relieve_base(&base, is_shared, growth)).await;
+            }
+        }
+    }
+
+    /// Keeps a disk above the default thresholds. It causes no condition of the node, and costs no pod but an overgrown one.
+    async fn relieve_base(&self, base: &Path, is_shared: bool, growth: &mut Growth) {
+        let folder = base.to_owned();
+        let read = coracle_tasks::spawn_blocking(move || signals::read_disks(&folder, &folder));
+        let (observations, defaults) = (read.await.unwrap_or_default(), Thresholds::default());
+        let Some(seen) = observations.get(&Signal::NodeFs).copied() else { return };
+        let shortage = defaults.met(&observations).first().copied();
+        let level = Level {
+            available: seen.available,
+            threshold: defaults.amount(Signal::NodeFs, seen.capacity),
+            is_short: shortage.is_some_and(|it| it.signal.resource() == Resource::Disk),
+        };
+        growth.update(&self.context.config.agent_dir(), base, level).await;
+        let Some(shortage) = shortage else { return };
+        let crisis = Crisis { disk: base, shortage, goal: Goal::Relief, grace: GRACE };
+        if self.relieve_cheaply(crisis, growth, Vec::new()).await == Some(Outcome::Exhausted) && !growth.is_held() {
+            let (deleted, folder) = (self.context.volumes.deleted.clone(), base.to_owned());
+            let items = coracle_tasks::spawn_blocking(move || deleted.items(&folder, is_shared)).await;
+            crisis.reclaim(Kind::DeletedVolume, items.unwrap_or_default()).await;
         }
     }
 
@@ -53,82 +78,5 @@ impl EvictionManager {
         for message in deleted.take_early_purges() {
             self.context.recorder.node(&config.node_name, EventType::Warning, "DeletedVolumePurged", message);
         }
-    }
-
-    /// Returns whether the purge still runs. Memory is not measured during the wait, which therefore is short.
-    pub(super) async fn purge_deleted_volumes(&self, shortage: Shortage) -> bool {
-        let deleted = self.context.volumes.deleted.clone();
-        let agent_dir = self.context.config.agent_dir();
-        let disk = disk_of(shortage.signal, &agent_dir);
-        // A disk that hangs holds one thread, not one for each measurement.
-        if let Ok(turn) = self.purge.clone().try_lock_owned() {
-            let disk = disk.clone();
-            let purge = coracle_tasks::spawn_blocking(move || {
-                let _turn = turn;
-                deleted.make_room(&disk, &|_| wanted(&shortage))
-            });
-            let _ = tokio::time::timeout(USAGE_TIMEOUT, purge).await;
-        }
-        self.context.volumes.deleted.is_making_room(&disk)
-    }
-}
-
-/// Makes room for `bytes` more than the thresholds require, while the node is not running. Returns whether anything was purged.
-pub fn purge_for_start(data_dir: &Path, thresholds: &Thresholds, bytes: u64) -> bool {
-    DeletedVolumes::load(&data_dir.join("agent")).make_room(data_dir, &|disk| {
-        let (least, inodes) = headroom(thresholds, disk, &|_| true);
-        (least.saturating_add(bytes), inodes)
-    })
-}
-
-/// Deleted volumes are purged before the disk is short, and their data is worth more than the logs of deleted pods.
-fn purge_logs_first(agent_dir: &Path, wanted_in: &dyn Fn(&Path, &Usage) -> (u64, u64)) {
-    let Ok(disk) = coracle_volumes::usage::of_file_system(agent_dir) else { return };
-    let (bytes, inodes) = wanted_in(agent_dir, &disk);
-    if disk.available_bytes < bytes || disk.inodes_free < inodes {
-        crate::deleted_pods::purge(agent_dir);
-    }
-}
-
-/// More than the thresholds: at those, the node already refuses pods and images.
-/// A disk that no signal `measures` causes no eviction, and no purge satisfies a threshold of the whole disk.
-fn headroom(thresholds: &Thresholds, disk: &Usage, measures: &dyn Fn(Signal) -> bool) -> (u64, u64) {
-    let above = |signals: &[Signal], capacity: u64| {
-        let default = Thresholds::default().highest(signals, capacity);
-        let amounts = signals.iter().filter(|it| measures(**it)).map(|it| thresholds.highest(&[*it], capacity));
-        let highest = amounts.map(|amount| if amount < capacity { amount } else { default }).max();
-        highest.unwrap_or(0).saturating_add(default)
-    };
-    let bytes = above(&[Signal::NodeFs, Signal::ImageFs], disk.capacity_bytes);
-    (bytes, above(&[Signal::NodeFsInodes, Signal::ImageFsInodes], disk.inodes))
-}
-
-fn wanted(shortage: &Shortage) -> (u64, u64) {
-    if shortage.signal.resource() == Resource::Inodes { (0, shortage.threshold) } else { (shortage.threshold, 0) }
-}
-
-pub(super) fn disk_of(signal: Signal, agent_dir: &Path) -> PathBuf {
-    if matches!(signal, Signal::ImageFs | Signal::ImageFsInodes) {
-        agent_dir.join("store")
-    } else {
-        agent_dir.to_owned()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_threshold_counts_only_on_its_own_disk_and_below_its_capacity() {
-        let disk = Usage { capacity_bytes: 4 << 40, ..Usage::default() };
-        let gibibytes = |text: &str, measured: Option<Signal>| {
-            let thresholds: Thresholds = text.parse().unwrap();
-            headroom(&thresholds, &disk, &|signal| Some(signal) == measured).0 >> 30
-        };
-        assert_eq!(gibibytes("nodefs.available<600Gi", Some(Signal::NodeFs)), 602);
-        assert_eq!(gibibytes("nodefs.available<600Gi", Some(Signal::ImageFs)), 4);
-        assert_eq!(gibibytes("nodefs.available<600Gi", None), 2);
-        assert_eq!(gibibytes("nodefs.available<4Ti", Some(Signal::NodeFs)), 4);
     }
 }

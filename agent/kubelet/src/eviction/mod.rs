@@ -8,14 +8,20 @@
 //! | [`ceiling`] | the limits of all pods together, and what is left below them |
 //! | [`rank`] | which pod is evicted, and its message; storage limits; what a node under pressure admits (pure) |
 //! | [`benefit`] | whether an eviction would relieve the disk |
-//! | [`deleted_volumes`] | purges the data of deleted volumes when it expires or its room is needed |
+//! | `disk` | watches the node's disks, and offers its files and pods to their owner |
+//! | `growth` | finds a volume that keeps growing beyond its claim |
+//! | `images` | which unused images may go, and their garbage collection |
+//! | `deleted_volumes` | purges the data of deleted volumes when it expires, and watches their other disks |
 //! | [`pod_files`] | frees the files of pods, and evicts for disk space while the node cannot start |
 //! | `record` | an eviction that the API may not have received |
-//! | here | the tasks: one measures and reclaims, the other enforces what pods may store |
+//! | here | the task, which watches memory and process ids, and enforces what pods may store |
 
 pub mod benefit;
 pub mod ceiling;
-pub mod deleted_volumes;
+mod deleted_volumes;
+mod disk;
+mod growth;
+mod images;
 pub mod pod_files;
 pub mod policy;
 pub mod rank;
@@ -29,23 +35,22 @@ use std::time::Duration;
 
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
-use coracle_runtime::{ContainerFilter, ContainerState, PodSandboxFilter, labels};
-use coracle_volumes::deleted::frees_space_for;
+use coracle_runtime::PodSandboxFilter;
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::{Pod, Volume};
+use k8s_openapi::api::core::v1::Volume;
 use tokio::io::unix::AsyncFd;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::context::Context;
 use super::deleted_pods;
+use super::node::Pressure;
 use super::status;
 use super::worker::event::PodFailure;
 use super::worker::{PodStatuses, Published};
 use ceiling::Ceiling;
-use pod_files::PodFiles;
 use rank::{ContainerUsage, PodUsage};
-use signals::{Conditions, Observations, Resource, Shortage, Signal, Thresholds};
+use signals::{Conditions, Observations, Shortage, Signal, Thresholds};
 
 /// How often the node is measured.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -56,12 +61,11 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the volumes of a pod may take to say how much they hold: a network file system may have lost its server.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the pods of a node with an API may take to start again.
-const BOOT_GRACE: Duration = Duration::from_secs(120);
 /// Seconds that an evicted pod gets.
 pub(crate) const GRACE: u64 = 1;
 
 /// The task that evicts pods.
+#[derive(Clone)]
 pub struct EvictionManager {
     context: Arc<Context>,
     statuses: PodStatuses,
@@ -69,8 +73,6 @@ pub struct EvictionManager {
     ceiling: Option<Arc<Ceiling>>,
     /// For bytes and for inodes.
     writers: Arc<parking_lot::Mutex<[benefit::Writers; 2]>>,
-    /// Held while deleted volumes are purged for a shortage.
-    purge: Arc<tokio::sync::Mutex<()>>,
     started: Instant,
 }
 
@@ -83,13 +85,13 @@ impl EvictionManager {
             thresholds,
             ceiling: ceiling.map(Arc::new),
             writers: Arc::default(),
-            purge: Arc::default(),
             started: Instant::now(),
         }
     }
 
     /// Runs until the agent stops. Measuring what pods store may take long: the node does not wait for it.
     pub async fn run(&self, shutdown: CancellationToken) {
+        let _consumer = coracle_common::room::register(Arc::new(self.clone()));
         let node = async {
             let mut conditions = Conditions::default();
             let events = self.ceiling.as_ref().and_then(|ceiling| ceiling.events());
@@ -115,7 +117,9 @@ impl EvictionManager {
         tokio::select! {
             () = node => {}
             () = pods => {}
-            () = self.maintain_deleted_volumes() => {}
+            () = Box::pin(self.watch_disks()) => {}
+            () = Box::pin(self.collect_images()) => {}
+            () = Box::pin(self.maintain_deleted_volumes()) => {}
             () = deleted_pods::maintain(&self.context) => {}
             () = Box::pin(crate::lifecycle::removed_images::maintain(&self.context)) => {}
             () = shutdown.cancelled() => {}
@@ -123,10 +127,9 @@ impl EvictionManager {
     }
 
     async fn measure(&self) -> Observations {
-        let agent = self.context.config.agent_dir();
         let ceiling = self.ceiling.clone();
         let read = move || {
-            let mut observations = signals::read(&agent, &agent.join("store"));
+            let mut observations = signals::read();
             observations.extend(ceiling.and_then(|ceiling| Some((Signal::PodsMemory, ceiling.observe()?))));
             observations
         };
@@ -137,24 +140,31 @@ impl EvictionManager {
         self.statuses.read().values().filter(|pod| is_active(pod)).cloned().collect()
     }
 
-    /// Acts on a measurement: the node's conditions, and at most one pod, whose uid is the answer.
-    async fn relieve(&self, observations: &Observations, conditions: &mut Conditions) -> Option<String> {
+    /// Takes in a measurement. Returns the conditions that it causes, and the most urgent shortage of each resource that is due,
+    /// with the seconds that an evicted pod gets.
+    fn judge(&self, observations: &Observations, conditions: &mut Conditions) -> (Pressure, Vec<(Shortage, u64)>) {
         conditions.history.observe(&self.thresholds, observations, Instant::now());
         let shortages: Vec<_> = conditions.history.0.iter().map(|met| met.shortage).collect();
         let pressure = conditions.observe(&shortages, Instant::now(), self.context.config.pressure_transition);
-        self.context.pressure.send_if_modified(|known| std::mem::replace(known, pressure) != pressure);
-        if !pressure.disk
-            && let Some(mut writers) = self.writers.try_lock()
-        {
-            *writers = Default::default();
+        let mut due: Vec<(Shortage, u64)> = Vec::new();
+        for met in conditions.history.0.iter().filter(|met| met.is_due) {
+            if due.iter().all(|(other, _)| other.signal.resource() != met.shortage.signal.resource()) {
+                due.push((met.shortage, met.pod_grace));
+            }
         }
+        (pressure, due)
+    }
+
+    /// Acts on a measurement: the node's conditions, and at most one pod, whose uid is the answer.
+    async fn relieve(&self, observations: &Observations, conditions: &mut Conditions) -> Option<String> {
+        let (pressure, due) = self.judge(observations, conditions);
+        self.context.pressure.send_if_modified(|known| {
+            let pressure = Pressure { disk: known.disk, ..pressure };
+            std::mem::replace(known, pressure) != pressure
+        });
         // A shortage that no eviction relieves must not hide the next one.
-        let due: Vec<_> = conditions.history.0.iter().filter(|met| met.is_due).collect();
-        for (at, met) in due.iter().enumerate() {
-            let shortage = &met.shortage;
-            let is_first = due[..at].iter().all(|other| other.shortage.signal.resource() != shortage.signal.resource());
-            let is_forced = observations.get(&shortage.signal).is_some_and(|seen| shortage.threshold >= seen.capacity);
-            if is_first && let Some(uid) = self.reclaim(shortage, is_forced, met.pod_grace).await {
+        for (shortage, grace) in due {
+            if let Some(uid) = self.evict_first(&shortage, grace).await {
                 return Some(uid);
             }
         }
@@ -175,132 +185,39 @@ impl EvictionManager {
         evicted
     }
 
-    /// Gets back what the node lacks: the logs of deleted pods first, then temporary copies of volumes and the files of ended
-    /// containers, then deleted volumes, then unused images, then one pod.
-    /// `is_forced`: even an empty disk would be below the threshold, which is how administrators test eviction.
-    async fn reclaim(&self, shortage: &Shortage, is_forced: bool, grace: u64) -> Option<String> {
+    /// Evicts the first pod in rank for memory or process ids.
+    async fn evict_first(&self, shortage: &Shortage, grace: u64) -> Option<String> {
         let resource = shortage.signal.resource();
-        let node = &self.context.config.node_name;
-        let message = format!("Attempting to reclaim {resource}");
-        self.context.recorder.node(node, EventType::Warning, "EvictionThresholdMet", message);
-        let is_disk = matches!(resource, Resource::Disk | Resource::Inodes);
-        if is_disk {
-            if self.purge_deleted_pods(shortage.signal).await && self.is_over(shortage).await {
-                return None;
-            }
-            self.context.volumes.discard_copies().await;
-            self.free_ended().await;
-            let is_purging = !is_forced && self.purge_deleted_volumes(*shortage).await;
-            if is_purging || self.is_over(shortage).await {
-                return None;
-            }
-            if !self.may_need_unused_image().await
-                && let Err(error) = self.context.images.remove_unused().await
-            {
-                tracing::warn!(%error, "failed to remove unused images");
-            }
-            if self.is_over(shortage).await {
-                return None;
-            }
-        }
+        self.announce(shortage);
         let active = self.active();
         let usages = join_all(active.iter().map(|found| self.usage(found))).await;
         // The kernel may have killed the culprit meanwhile, and the next pod in rank has done nothing.
         if shortage.signal == Signal::PodsMemory && self.is_over(shortage).await {
             return None;
         }
-        let mut pods: Vec<_> = active.iter().map(|found| &*found.pod).zip(usages).collect();
-        if is_disk && !is_forced {
-            self.keep_consumers(&mut pods, *shortage).await;
-        }
+        let pods: Vec<_> = active.iter().map(|found| &*found.pod).zip(usages).collect();
         let Some((pod, usage)) = rank::first(resource, &pods) else {
             tracing::warn!(%resource, "the node is low on resources and has no pod to evict");
             return None;
         };
         let found = active.iter().find(|found| containers::uid(&found.pod) == containers::uid(pod))?;
-        super::metrics::EVICTIONS.add(&[shortage.signal.name()]);
-        let message = rank::message(shortage, pod, usage.as_ref());
-        if is_disk {
-            record::write(&self.context.pod_dir(pod), &message);
-        }
-        let own = containers::spec(pod).termination_grace_period_seconds.and_then(|own| u64::try_from(own).ok());
-        Some(self.evict(found, message, true, grace.min(own.unwrap_or(0).max(GRACE))))
+        Some(self.evict_for(found, shortage, rank::message(shortage, pod, usage.as_ref()), grace))
     }
 
-    /// Returns whether logs were removed from the disk that `signal` measures.
-    async fn purge_deleted_pods(&self, signal: Signal) -> bool {
-        let agent_dir = self.context.config.agent_dir();
-        let disk = deleted_volumes::disk_of(signal, &agent_dir);
-        let purge = move || frees_space_for(&agent_dir, &disk) && deleted_pods::purge(&agent_dir);
-        coracle_tasks::spawn_blocking(purge).await.unwrap_or(false)
+    fn announce(&self, shortage: &Shortage) {
+        let message = format!("Attempting to reclaim {}", shortage.signal.resource());
+        let node = &self.context.config.node_name;
+        self.context.recorder.node(node, EventType::Warning, "EvictionThresholdMet", message);
     }
 
     async fn is_over(&self, shortage: &Shortage) -> bool {
         self.measure().await.get(&shortage.signal).is_none_or(|seen| seen.available >= shortage.threshold)
     }
 
-    /// After a boot, no container holds the image of a pod that has yet to start, and the registry may be unreachable.
-    async fn may_need_unused_image(&self) -> bool {
-        if self.started.elapsed() > BOOT_GRACE && !self.context.config.contact.is_alone() {
-            return false;
-        }
-        let mut all = self.context.runtime.list_containers(&ContainerFilter::default()).await.unwrap_or_default();
-        all.retain(|one| one.state == ContainerState::Running);
-        let lacks_container = |pod: &Pod| {
-            let is_own = |uid: &String| uid == containers::uid(pod);
-            let own = || all.iter().filter(|one| one.labels.get(labels::POD_UID).is_some_and(is_own));
-            !status::is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()))
-                && containers::spec(pod).containers.iter().any(|it| own().all(|one| one.metadata.name != it.name))
-        };
-        crate::setup::files::load_durable(&self.context.volumes.pods_dir).any(|pod| lacks_container(&pod))
-    }
-
-    /// Keeps the pods whose eviction would free the disk, or stop it from filling.
-    async fn keep_consumers(&self, pods: &mut Vec<(&Pod, Option<PodUsage>)>, shortage: Shortage) {
-        let uids: Vec<_> = pods.iter().map(|(pod, _)| containers::uid(pod).to_owned()).collect();
-        let dirs: Vec<_> = pods.iter().map(|(pod, _)| self.context.pod_dir(pod)).collect();
-        // Shared, so that what was found before a timeout counts.
-        let found = Arc::new(parking_lot::Mutex::new(vec![0_u64; pods.len()]));
-        let (context, writers, sums) = (self.context.clone(), self.writers.clone(), found.clone());
-        let measuring = coracle_tasks::spawn_blocking(move || {
-            let add = |pod: usize, bytes: u64| sums.lock()[pod] += bytes;
-            for (pod, dir) in dirs.iter().enumerate() {
-                add(pod, crate::setup::files::mounted(dir).iter().map(|file| pod_files::allocated(file)).sum());
-            }
-            // An earlier measurement may still run.
-            let mut writers = writers.try_lock()?;
-            let writers = &mut writers[usize::from(shortage.signal.resource() == Resource::Inodes)];
-            benefit::deleted_files(&context.config.agent_dir(), &uids, USAGE_TIMEOUT / 2, &add);
-            writers.growing(&context.config.data_dir, &shortage)
-        });
-        let writer = tokio::time::timeout(USAGE_TIMEOUT, measuring).await.ok().and_then(Result::ok).flatten();
-        for ((_, usage), &bytes) in pods.iter_mut().zip(found.lock().iter()) {
-            usage.get_or_insert_default().volumes.insert(String::new(), bytes);
-        }
-        let writer = pods.iter().find(|(pod, _)| Some(containers::uid(pod)) == writer.as_deref()).cloned();
-        benefit::select(pods, &shortage, benefit::least_gain(&shortage));
-        if pods.is_empty() {
-            pods.extend(writer);
-        }
-    }
-
-    /// Otherwise these files stay until their pod is deleted, and other pods would be evicted for them.
-    async fn free_ended(&self) {
-        let all = self.context.runtime.list_containers(&ContainerFilter::default()).await.unwrap_or_default();
-        let exited: Vec<String> =
-            all.into_iter().filter(|one| one.state == ContainerState::Exited).map(|one| one.id).collect();
-        let has_ended = |found: &&Published| {
-            status::is_terminal(found.status.phase.as_deref()) && !status::has_running_container(&found.status)
-        };
-        let uid = |found: &Published| containers::uid(&found.pod).to_owned();
-        let ended: Vec<String> = self.statuses.read().values().filter(has_ended).map(uid).collect();
-        if exited.is_empty() && ended.is_empty() {
-            return;
-        }
-        let data_dir = self.context.config.data_dir.clone();
-        let _ = coracle_tasks::spawn_blocking(move || PodFiles::read(&data_dir).free(&exited, &ended)).await;
-        // File systems release the blocks of large files in the background.
-        tokio::time::sleep(CLEANUP_INTERVAL).await;
+    fn evict_for(&self, found: &Published, shortage: &Shortage, message: String, grace: u64) -> String {
+        super::metrics::EVICTIONS.add(&[shortage.signal.name()]);
+        let own = containers::spec(&found.pod).termination_grace_period_seconds.and_then(|own| u64::try_from(own).ok());
+        self.evict(found, message, true, grace.min(own.unwrap_or(0).max(GRACE)))
     }
 
     fn evict(&self, found: &Published, message: String, is_disruption: bool, grace: u64) -> String {
@@ -473,7 +390,7 @@ mod tests {
         crate::setup::files::save_durable(&node.context.volumes.pods_dir, &serde_json::from_value(pod).unwrap())
             .unwrap();
         assert!(manager.may_need_unused_image().await);
-        tokio::time::sleep(2 * BOOT_GRACE).await;
+        tokio::time::sleep(2 * images::BOOT_GRACE).await;
         assert!(!manager.may_need_unused_image().await);
         node.context.config.contact.set_alone(true);
         assert!(manager.may_need_unused_image().await);

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::instance::Instance;
 use coracle_common::pod::containers;
+use coracle_common::room;
 use coracle_host::tree;
 use coracle_runtime::cgroup::{Hierarchy, slices};
 use coracle_runtime::halt::{self, LeftContainer};
@@ -18,13 +19,13 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::rank::{self, PodUsage};
 use super::signals::{Resource, Shortage};
-use super::{GRACE, benefit, record};
+use super::{GRACE, benefit, growth, record};
 use crate::setup::{files, pod_logs};
 use crate::status::is_finished;
 use crate::worker::packed;
 
-/// Less is not worth a pod or its last log.
-pub(super) const SIGNIFICANT: FilesystemUsage = FilesystemUsage { used_bytes: 1 << 20, inodes_used: 100 };
+pub(super) const SIGNIFICANT: FilesystemUsage =
+    FilesystemUsage { used_bytes: room::SIGNIFICANT.bytes, inodes_used: room::SIGNIFICANT.inodes };
 
 /// The pods of one instance, as their cached copies describe them.
 pub struct PodFiles {
@@ -118,7 +119,10 @@ impl PodFiles {
         let after = self.footprints();
         let uid = after.grown_most(before, least, shortage.signal.resource());
         let writer = self.evictable().find(|pod| Some(containers::uid(pod)) == uid);
-        writer.is_some_and(|pod| self.evict(pod, shortage))
+        writer.is_some_and(|pod| {
+            growth::note_stop(&self.agent_dir, &self.agent_dir);
+            self.evict(pod, shortage)
+        })
     }
 
     fn evict(&self, pod: &Pod, shortage: &Shortage) -> bool {

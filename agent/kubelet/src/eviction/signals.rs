@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle_apimachinery::quantity::Quantity;
-use coracle_common::files::block_size;
+use coracle_common::room::{self, Amount};
 use coracle_host::threshold::{DISK, Threshold};
 use tokio::time::Instant;
 
@@ -190,6 +190,16 @@ pub struct Shortage {
     pub available: u64,
 }
 
+impl Shortage {
+    /// The threshold of a shortage of a disk.
+    pub fn wanted(&self) -> Amount {
+        match self.signal.resource() {
+            Resource::Inodes => Amount { bytes: 0, inodes: self.threshold },
+            _ => Amount::of_bytes(self.threshold),
+        }
+    }
+}
+
 impl Thresholds {
     /// Adds soft thresholds and minimum reclaims.
     #[must_use]
@@ -257,9 +267,9 @@ impl Conditions {
     }
 }
 
-/// Reads `/proc` and the file systems of the folders.
-pub fn read(node_fs: &Path, image_fs: &Path) -> Observations {
-    let mut observations = read_disks(node_fs, image_fs);
+/// Reads the signals in `/proc`.
+pub fn read() -> Observations {
+    let mut observations = Observations::new();
     let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let meminfo = text("/proc/meminfo");
     let field = |name: &str| {
@@ -277,19 +287,17 @@ pub fn read(node_fs: &Path, image_fs: &Path) -> Observations {
     observations
 }
 
-/// The part of [`read`] about file systems.
+/// Reads the signals of the file systems of the folders.
 pub fn read_disks(node_fs: &Path, image_fs: &Path) -> Observations {
     let mut observations = Observations::new();
     for (folder, bytes, inodes) in
         [(node_fs, Signal::NodeFs, Signal::NodeFsInodes), (image_fs, Signal::ImageFs, Signal::ImageFsInodes)]
     {
-        let Ok(found) = nix::sys::statvfs::statvfs(folder) else { continue };
-        let size = |blocks: u64| blocks.saturating_mul(block_size(&found));
-        let room = Observation { available: size(found.blocks_available()), capacity: size(found.blocks()) };
-        observations.insert(bytes, room);
+        let Ok(room::Space { available, capacity, .. }) = room::measure(folder) else { continue };
+        observations.insert(bytes, Observation { available: available.bytes, capacity: capacity.bytes });
         // Some file systems count no inodes.
-        if found.files() > 0 {
-            observations.insert(inodes, Observation { available: found.files_available(), capacity: found.files() });
+        if capacity.inodes > 0 {
+            observations.insert(inodes, Observation { available: available.inodes, capacity: capacity.inodes });
         }
     }
     observations

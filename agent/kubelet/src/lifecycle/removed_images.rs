@@ -56,7 +56,7 @@ pub enum CheckError {
 type Users = BTreeMap<String, BTreeSet<(String, String)>>;
 
 /// Whether the cluster lacked this `name@digest` at the last check.
-pub(super) fn is_removed(context: &Context, digested: &str) -> bool {
+pub(crate) fn is_removed(context: &Context, digested: &str) -> bool {
     load(&context.config.agent_dir().join(FILE)).contains(digested)
 }
 

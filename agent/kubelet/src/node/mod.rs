@@ -32,7 +32,7 @@ use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::quantity::{Notation, Quantity as Amount};
 use coracle_apimachinery::resource::{ApiResourceList, is_extended};
 use coracle_apimachinery::{kubernetes, node_features};
-use coracle_common::files::block_size;
+use coracle_common::room;
 use coracle_host::huge_pages::huge_pages;
 use coracle_images::Image;
 use coracle_runtime::cgroup::Hierarchy;
@@ -107,9 +107,7 @@ impl Machine {
             .lines()
             .find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse::<u64>().ok());
         let cpus = nix::unistd::sysconf(nix::unistd::SysconfVar::_NPROCESSORS_ONLN).ok().flatten();
-        let storage = nix::sys::statvfs::statvfs(data_dir)
-            .map(|stat| i64::try_from(stat.blocks() * block_size(&stat)).unwrap_or(i64::MAX))
-            .unwrap_or(0);
+        let storage = room::measure(data_dir).map_or(0, |disk| i64::try_from(disk.capacity.bytes).unwrap_or(i64::MAX));
         let cgroups = Hierarchy::detect().ok();
         let least = |own: Option<u64>, limit: fn(&Hierarchy, &str) -> Option<u64>| {
             let limit = cgroups.as_ref().and_then(|cgroups| limit(cgroups, ""));

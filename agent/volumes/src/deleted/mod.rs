@@ -5,45 +5,37 @@
 //! | here | [`DeletedVolumes`]: those of one node |
 //! | `entry` | the record and the data of one, and their order on the disk |
 //! | `policy` | what is purged, and why (pure) |
-//! | `pool` | which folders share their free space |
 //! | `report` | findings and events |
 //! | `running_time` | the clock by which they age |
 
 mod entry;
 mod policy;
-mod pool;
 mod report;
 mod running_time;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use coracle_common::room::{Amount, Item, Kind, frees_space_for};
 use coracle_volume_types::deleted::{DeletedVolume, Fate, Origin};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::entry::{Entry, Record};
 use self::policy::{Candidate, KEPT_MAX, RETENTION, Reason, State};
-use self::pool::Pool;
-pub use self::pool::frees_space_for;
 use self::running_time::RunningTime;
-use crate::{Usage, VolumeError, usage};
+use crate::VolumeError;
 
 /// Beside the volumes of a disk: the data of the deleted ones.
 pub(crate) const FOLDER: &str = ".deleted";
 /// In the agent's folder.
 const RECORDS: &str = "deleted-volumes";
-/// File systems release the blocks of large files in the background.
-const SETTLE_TIME: Duration = Duration::from_secs(1);
-
-/// The bytes and inodes that should be free on a disk.
-pub type Wanted<'a> = &'a dyn Fn(&Usage) -> (u64, u64);
 
 /// Why a request about a deleted volume has failed.
 #[derive(Debug, thiserror::Error)]
@@ -65,8 +57,6 @@ pub struct DeletedVolumes {
     entries: Mutex<Vec<Arc<Entry>>>,
     time: RunningTime,
     added: Notify,
-    /// For each pool, a lock that is held while room is made there, so that one shortage is not relieved twice.
-    turns: Mutex<HashMap<Pool, Arc<Mutex<()>>>>,
     early_purges: Mutex<Vec<String>>,
 }
 
@@ -93,7 +83,6 @@ impl DeletedVolumes {
             entries: Mutex::new(entries),
             time: RunningTime::load(&records, latest),
             added: Notify::new(),
-            turns: Mutex::default(),
             early_purges: Mutex::default(),
         }
     }
@@ -199,9 +188,9 @@ impl DeletedVolumes {
         failures.filter(|error| !matches!(error, DeletedError::Returned(_))).collect()
     }
 
-    /// Purges what has expired, what exceeds the limit, and what takes room that is `wanted` in a base folder.
+    /// Purges what has expired and what exceeds the limit, and returns the base folders of the rest.
     /// One call touches either the shared file systems, which may hang, or the local ones.
-    pub fn maintain(&self, is_shared: bool, wanted: &dyn Fn(&Path, &Usage) -> (u64, u64)) {
+    pub fn maintain(&self, is_shared: bool) -> BTreeSet<PathBuf> {
         self.time.save_if_due(self.time.now());
         let mut kept = Vec::new();
         for entry in self.all().into_iter().filter(|entry| entry.record.origin.is_shared == is_shared) {
@@ -212,13 +201,8 @@ impl DeletedVolumes {
                 kept.push(entry);
             }
         }
-        self.purge_victims(&kept, Reason::TooMany, kept.len().saturating_sub(KEPT_MAX) as u64);
-        let mut bases: Vec<&Path> = Vec::new();
-        for Record { base, .. } in kept.iter().map(|entry| &entry.record) {
-            if !bases.contains(&base.as_path()) {
-                bases.push(base);
-                self.free(base, is_shared, &|disk| wanted(base, disk));
-            }
+        for entry in in_order(&kept, |_| 1).take(kept.len().saturating_sub(KEPT_MAX)) {
+            self.try_purge(&entry, Reason::TooMany);
         }
         if is_shared {
             // The list does not measure these itself.
@@ -226,64 +210,22 @@ impl DeletedVolumes {
                 let _ = entry.size();
             }
         }
+        kept.iter().map(|entry| entry.record.base.clone()).collect()
     }
 
-    /// Purges data on the local disk of `path` until it has the room that is `wanted`, or no such data. Returns whether any went.
-    pub fn make_room(&self, path: &Path, wanted: Wanted<'_>) -> bool {
-        self.free(path, false, wanted)
-    }
-
-    /// Whether data is being purged for room on the disk of `path`.
-    pub fn is_making_room(&self, path: &Path) -> bool {
-        Pool::of(path).is_some_and(|disk| self.turn(disk).is_locked())
-    }
-
-    fn turn(&self, disk: Pool) -> Arc<Mutex<()>> {
-        self.turns.lock().entry(disk).or_default().clone()
-    }
-
-    /// A shared file system may hang, so it is not examined for the sake of a local one.
-    fn free(&self, path: &Path, is_shared: bool, wanted: Wanted<'_>) -> bool {
-        let shortage = || usage::of_file_system(path).ok().and_then(|disk| policy::shortage(&disk, wanted(&disk)));
-        if shortage().is_none() {
-            return false;
-        }
-        let Some(disk) = Pool::of(path) else { return false };
+    /// What could be purged on the disk of `path`, in order. A shared file system may hang, so it is not examined for the sake
+    /// of a local one.
+    pub fn items(self: &Arc<Self>, path: &Path, is_shared: bool) -> Vec<Item<'static>> {
         let mut entries = self.all();
         entries.retain(|entry| entry.record.origin.is_shared == is_shared && frees_space_for(&entry.record.base, path));
-        let turn = self.turn(disk);
-        let _turn = turn.lock();
-        let mut has_purged = false;
-        for entry in entries.iter().filter(|entry| matches!(entry.state(), Ok(State::Purging))) {
-            has_purged |= self.try_purge(entry, Reason::Interrupted);
-        }
         entries.retain(|entry| matches!(entry.state(), Ok(State::Kept)));
-        while !entries.is_empty()
-            && let Some((reason, lack)) = shortage()
-        {
-            let tried = self.purge_victims(&entries, reason, lack);
-            entries.retain(|entry| !tried.contains(&entry.id));
-            has_purged |= tried.iter().any(|id| self.find(id).is_err());
-            std::thread::sleep(SETTLE_TIME);
-        }
-        has_purged
-    }
-
-    /// Returns the ids of those that were chosen.
-    fn purge_victims(&self, entries: &[Arc<Entry>], reason: Reason, lack: u64) -> Vec<String> {
-        let amount = |entry: &Entry| match reason {
-            Reason::LowOnSpace => entry.size().used_bytes,
-            Reason::LowOnInodes => entry.size().inodes_used,
-            _ => 1,
+        let item = |entry: Arc<Entry>| {
+            let (this, size) = (self.clone(), entry.size());
+            let purge = move || matches!(entry.state(), Ok(State::Kept)) && this.try_purge(&entry, Reason::Shortage);
+            let size = Amount { bytes: size.used_bytes, inodes: size.inodes_used };
+            Item::new(Kind::DeletedVolume, size, async move { drop(coracle_tasks::spawn_blocking(purge).await) })
         };
-        let candidates: Vec<_> =
-            entries.iter().map(|it| Candidate { namespace: &it.record.origin.namespace, amount: amount(it) }).collect();
-        let mut chosen = Vec::new();
-        for index in policy::victims(&candidates, lack) {
-            self.try_purge(&entries[index], reason);
-            chosen.push(entries[index].id.clone());
-        }
-        chosen
+        in_order(&entries, |entry| entry.size().used_bytes).map(item).collect()
     }
 
     fn try_purge(&self, entry: &Entry, reason: Reason) -> bool {
@@ -318,6 +260,12 @@ impl DeletedVolumes {
     fn find(&self, id: &str) -> Result<Arc<Entry>, DeletedError> {
         self.all().into_iter().find(|entry| entry.id == id).ok_or_else(|| DeletedError::Unknown(id.to_owned()))
     }
+}
+
+fn in_order(entries: &[Arc<Entry>], amount: fn(&Entry) -> u64) -> impl Iterator<Item = Arc<Entry>> {
+    let candidates: Vec<_> =
+        entries.iter().map(|it| Candidate { namespace: &it.record.origin.namespace, amount: amount(it) }).collect();
+    policy::victims(&candidates).into_iter().map(move |index| entries[index].clone())
 }
 
 fn has_data(folder: &Path) -> io::Result<bool> {

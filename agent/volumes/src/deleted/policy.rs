@@ -1,12 +1,12 @@
 //! Decides which data of deleted volumes is purged.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::Duration;
 
+use coracle_apimachinery::ordering::Order;
 use coracle_volume_types::deleted::Fate;
-
-use crate::Usage;
 
 /// How long data is kept, in running time of the node.
 pub(super) const RETENTION: Duration = Duration::from_secs(24 * 3600);
@@ -21,8 +21,8 @@ pub(super) const KEPT_MAX: usize = 4096;
 pub(super) enum Reason {
     Expired,
     TooMany,
-    LowOnSpace,
-    LowOnInodes,
+    /// Its disk is low on space or inodes.
+    Shortage,
     Requested,
     Uninstall,
     /// An earlier purge has not finished.
@@ -57,34 +57,18 @@ pub(super) fn due(state: State, age: Duration) -> Option<Reason> {
     }
 }
 
-/// What a disk lacks of the free bytes and inodes that are wanted. Some file systems count neither.
-pub(super) fn shortage(disk: &Usage, (bytes, inodes): (u64, u64)) -> Option<(Reason, u64)> {
-    if disk.capacity_bytes > 0 && disk.available_bytes < bytes {
-        return Some((Reason::LowOnSpace, bytes - disk.available_bytes));
-    }
-    if disk.inodes > 0 && disk.inodes_free < inodes {
-        return Some((Reason::LowOnInodes, inodes - disk.inodes_free));
-    }
-    None
-}
-
-/// The indexes of the candidates that make up for `lack`. Each is the oldest of the namespace that then has the most, so a
+/// The indexes of the candidates in the order in which they go. Each is the oldest of the namespace that then has the most, so a
 /// tenant displaces its own data before that of a smaller one. `candidates` begins with the oldest.
-pub(super) fn victims(candidates: &[Candidate<'_>], mut lack: u64) -> Vec<usize> {
-    let mut left: Vec<_> = candidates.iter().enumerate().collect();
-    let mut chosen = Vec::new();
-    while lack > 0 {
-        let mut totals = BTreeMap::<&str, u64>::new();
-        for (_, candidate) in &left {
-            *totals.entry(candidate.namespace).or_default() += candidate.amount;
-        }
-        let most = totals.values().max();
-        let Some(at) = left.iter().position(|(_, it)| totals.get(it.namespace) == most) else { break };
-        let (index, victim) = left.remove(at);
-        lack = lack.saturating_sub(victim.amount);
-        chosen.push(index);
+pub(super) fn victims(candidates: &[Candidate<'_>]) -> Vec<usize> {
+    let mut totals = BTreeMap::<&str, u64>::new();
+    let mut order = Vec::new();
+    for (index, candidate) in candidates.iter().enumerate().rev() {
+        let total = totals.entry(candidate.namespace).or_default();
+        *total += candidate.amount;
+        order.push((Reverse(*total), index));
     }
-    chosen
+    order.order_by_key(|key| *key);
+    order.into_iter().map(|(_, index)| index).collect()
 }
 
 /// Whether data that could not be kept is removed instead. Otherwise the deletion fails and is repeated.
@@ -105,19 +89,7 @@ mod tests {
     fn the_largest_namespace_loses_its_oldest_volume_first() {
         let all = [("blog", 50), ("ci", 30), ("ci", 30), ("ci", 30), ("shop", 5)];
         let all = all.map(|(namespace, amount)| Candidate { namespace, amount });
-        assert!(victims(&all, 0).is_empty());
-        assert_eq!(victims(&all, 30), [1]);
-        assert_eq!(victims(&all, 61), [1, 2, 0]);
-        assert_eq!(victims(&all, u64::MAX), [1, 2, 0, 3, 4]);
-    }
-
-    #[test]
-    fn a_disk_lacks_only_what_it_counts() {
-        let disk = Usage { capacity_bytes: 100, available_bytes: 10, inodes: 50, inodes_free: 5, ..Usage::default() };
-        assert_eq!(shortage(&disk, (10, 5)), None);
-        assert_eq!(shortage(&disk, (12, 5)), Some((Reason::LowOnSpace, 2)));
-        assert_eq!(shortage(&disk, (10, 8)), Some((Reason::LowOnInodes, 3)));
-        assert_eq!(shortage(&Usage::default(), (10, 5)), None);
+        assert_eq!(victims(&all), [1, 2, 0, 3, 4]);
     }
 
     #[test]

@@ -39,8 +39,7 @@ impl DeletedVolumes {
     /// The message omits the claim, because the users of the namespace `default` can read the events of nodes.
     pub(super) fn record_if_early(&self, entry: &Entry, reason: Reason) {
         let cause = match reason {
-            Reason::LowOnSpace => "its disk is low on space",
-            Reason::LowOnInodes => "its disk is low on inodes",
+            Reason::Shortage => "its disk is nearly full",
             Reason::TooMany => "the node has too many deleted volumes",
             Reason::Expired | Reason::Requested | Reason::Uninstall | Reason::Interrupted | Reason::Missing => return,
         };

@@ -37,7 +37,7 @@ impl Node {
 
     fn run_until(&self, hours: u64) {
         self.agent().time.save_if_due(Duration::from_secs(hours * 3600));
-        self.agent().maintain(false, &|_, _| (0, 0));
+        self.agent().maintain(false);
     }
 
     fn ids(&self) -> Vec<String> {
@@ -75,7 +75,7 @@ fn nothing_purges_data_that_is_being_brought_back() {
     assert!(matches!(node.agent().forget(&id), Err(DeletedError::NotReturned(_))));
     let path = node.agent().bring_back(&id).unwrap();
     node.run_until(1000);
-    assert!(!node.agent().make_room(&node.base(), &|_| (u64::MAX, 0)));
+    assert!(Arc::new(node.agent()).items(&node.base(), false).is_empty());
     assert!(matches!(node.agent().purge_now(&id), Err(DeletedError::Returned(_))));
     assert!(node.agent().uninstall().is_empty());
     assert_eq!(node.agent().bring_back(&id).unwrap(), path);
@@ -109,13 +109,17 @@ fn a_record_whose_data_has_not_moved_leaves_the_volume_alone() {
     assert!(node.base().join("pvc-1/file").exists());
 }
 
-#[test]
-fn a_shortage_purges_no_more_than_it_needs() {
+#[tokio::test(start_paused = true)]
+async fn a_shortage_purges_the_largest_namespace_first() {
+    use coracle_common::room::{Goal, Need, reclaim};
     let node = Node::new();
     let small = node.delete("blog", 1);
-    let large = node.base().join(FOLDER).join(node.delete("ci", 1 << 20));
-    let agent = node.agent();
-    agent.maintain(false, &|_, disk| (disk.available_bytes + u64::from(large.exists()), 0));
+    node.delete("ci", 1 << 20);
+    let agent = Arc::new(node.agent());
+    let mut items = agent.items(&node.base(), false);
+    items.truncate(1);
+    let need = Need { wanted: Amount::of_bytes(u64::MAX), reach: Kind::DeletedVolume, goal: Goal::Forced };
+    reclaim(&node.base(), need, items).await;
     assert_eq!(node.ids(), [small]);
     assert_eq!(agent.take_early_purges().len(), 1);
     assert!(agent.take_early_purges().is_empty());
@@ -143,29 +147,17 @@ fn a_namespace_that_deletes_too_many_volumes_displaces_its_own() {
 }
 
 #[test]
-fn a_purge_on_another_disk_delays_nothing() {
-    let node = Node::new();
-    node.delete("shop", 1);
-    let agent = node.agent();
-    let other = agent.turn(Pool::Device(u64::MAX));
-    let _held = other.lock();
-    assert!(!agent.is_making_room(&node.base()));
-    assert!(agent.make_room(&node.base(), &|_| (u64::MAX, 0)));
-    node.assert_clean();
-}
-
-#[test]
 fn only_its_own_maintenance_examines_a_shared_file_system() {
     let node = Node::new();
     let mut entry = Entry::load(&node.records(), &node.delete("shop", 1 << 16)).unwrap();
     entry.record.origin.is_shared = true;
     entry.save().unwrap();
     let agent = node.agent();
-    agent.maintain(true, &|_, _| (0, 0));
+    agent.maintain(true);
     fs::remove_dir_all(node.base()).unwrap();
-    agent.maintain(false, &|_, _| (0, 0));
+    agent.maintain(false);
     assert!(agent.list()[0].bytes > 0);
-    agent.maintain(true, &|_, _| (0, 0));
+    agent.maintain(true);
     assert!(agent.list().is_empty());
 }
 
@@ -178,11 +170,11 @@ fn a_failing_purge_is_a_finding_until_it_succeeds() {
     fs::remove_dir_all(node.base()).unwrap();
     fs::write(node.base(), "not a folder").unwrap();
     let agent = node.agent();
-    agent.maintain(false, &|_, _| (0, 0));
+    agent.maintain(false);
     let what = agent.failing_purge().unwrap().what;
     assert!(what.contains("Not a directory"), "{what}");
     fs::remove_file(node.base()).unwrap();
-    agent.maintain(false, &|_, _| (0, 0));
+    agent.maintain(false);
     assert_eq!(agent.failing_purge(), None);
 }
 
@@ -193,7 +185,7 @@ fn an_interrupted_undelete_is_a_finding_until_it_is_finished() {
     node.agent().bring_back(&id).unwrap();
     let agent = node.agent();
     let start = Instant::now();
-    agent.maintain(false, &|_, _| (0, 0));
+    agent.maintain(false);
     assert_eq!(agent.unfinished_undelete(start), None);
     let later = Instant::now() + report::UNDELETE_TIMEOUT;
     assert!(agent.unfinished_undelete(later).unwrap().what.contains(&id));

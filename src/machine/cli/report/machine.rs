@@ -176,14 +176,13 @@ fn system(data_dir: &Path, sink: &Sink) -> anyhow::Result<()> {
     sink.add(&format!("process 1: {}", fs::read_to_string("/proc/1/comm").unwrap_or_default()))?;
     files(&SYSTEM_FILES, sink)?;
     let path = data_dir.canonicalize().with_context(|| data_dir.display().to_string())?;
-    let (disk, mounts) = (nix::sys::statvfs::statvfs(&path)?, fs::read_to_string("/proc/self/mounts")?);
+    let (disk, mounts) = (coracle_common::room::measure(&path)?, fs::read_to_string("/proc/self/mounts")?);
     // Only the type: the source and the options of a network file system can name credentials.
     let mounts = mounts.lines().filter_map(|line| line.split(' ').nth(1).zip(line.split(' ').nth(2)));
     let kind = mounts.filter(|(point, _)| path.starts_with(point)).max_by_key(|(point, _)| point.len());
     sink.add(&format!("== {}\nfile system: {}", path.display(), kind.unwrap_or_default().1))?;
-    let block = coracle_common::files::block_size(&disk);
-    sink.add(&format!("blocks of {block} bytes: {} of {} available", disk.blocks_available(), disk.blocks()))?;
-    sink.add(&format!("inodes: {} of {} available", disk.files_available(), disk.files()))
+    sink.add(&format!("bytes: {} of {} available", disk.available.bytes, disk.capacity.bytes))?;
+    sink.add(&format!("inodes: {} of {} available", disk.available.inodes, disk.capacity.inodes))
 }
 
 fn process(data_dir: &Path, sink: &Sink) -> anyhow::Result<()> {

@@ -3,36 +3,41 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | here | the task that keeps the reserve and the finding current |
+//! | here | the task that keeps the margin, the reserve and the finding current |
 //! | `probe` | whether the disk takes a write |
 //! | `reserve` | space and inodes that are held back for the store |
 //! | [`recovery`] | makes room before a start, without the store |
-//! | `consumers` | what fills the disk |
+//! | `warning` | the finding |
+//! | [`consumers`], `walk` | what fills the disk |
 
-mod consumers;
+pub mod consumers;
 mod probe;
 pub mod recovery;
 mod reserve;
+mod walk;
+mod warning;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_common::findings::{Code, Finding, Findings, Severity};
+use coracle_common::findings::{Finding, Findings};
+use coracle_common::room::{self, Amount, Goal, Kind, Need, Outcome};
 use coracle_kubelet::eviction::signals::{self, Shortage, Signal, Thresholds};
 use coracle_tasks::Task;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::consumers::Layout;
 use self::probe::{Fault, MIN_ROOM};
 use self::reserve::Reserve;
+use self::warning::{Condition, Described};
 use crate::NodeSettings;
 
-/// The conditions exclude each other, so they share this entry.
-const KEY: Code = Code::DiskSpaceLow;
 /// The reserve is allocated after the start, so that they do not compete for the disk.
 const START_DELAY: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// A new description walks the file system, and is a write to the Node.
-const DESCRIPTION_TTL: Duration = Duration::from_secs(600);
+/// The pause after a survey that has found too little for the margin.
+const SURVEY_DELAY: Duration = Duration::from_secs(30);
 
 /// The file system of an instance's data directory.
 #[derive(Clone)]
@@ -41,37 +46,67 @@ pub struct Disk {
     thresholds: Thresholds,
     findings: Findings,
     is_server: bool,
-    described: Option<(Condition, Instant)>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Condition {
-    /// Below an eviction threshold.
-    Short(Signal),
-    Unwritable(Fault),
+    /// What should be available, if the last poll has found less.
+    missed_margin: Option<Amount>,
+    layout: Arc<Layout>,
+    described: Option<Described>,
 }
 
 impl Disk {
     /// Nothing is measured yet.
     pub fn new(data_dir: &Path, node: &NodeSettings, is_server: bool) -> Self {
         let (thresholds, findings) = (node.eviction.clone(), node.findings.clone());
-        Self { data_dir: data_dir.to_owned(), thresholds, findings, is_server, described: None }
+        let layout = Arc::new(Layout::new(data_dir, Some(&node.agent_config(data_dir))));
+        Self {
+            data_dir: data_dir.to_owned(),
+            thresholds,
+            findings,
+            is_server,
+            layout,
+            missed_margin: None,
+            described: None,
+        }
     }
 
     /// Keeps the reserve and the finding current until the handle is dropped. The caller holds the lock of the data directory.
     pub fn watch(self) -> AbortOnDropHandle<()> {
         let task = Task::DiskReserve.owned().run(self, |mut disk| async move {
             tokio::time::sleep(START_DELAY).await;
+            let mut next_survey = Instant::now();
             loop {
                 let polled = disk.clone();
                 disk = coracle_tasks::spawn_blocking(move || polled.poll()).await.unwrap_or(disk);
+                if let Some(wanted) = disk.missed_margin.filter(|_| Instant::now() >= next_survey) {
+                    let need = Need { wanted, reach: Kind::EXPENDABLE, goal: Goal::Relief };
+                    let items = room::survey(&disk.data_dir, need.reach).await;
+                    if room::reclaim(&disk.data_dir, need, items).await == Outcome::Exhausted {
+                        next_survey = Instant::now() + SURVEY_DELAY;
+                    }
+                }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
         AbortOnDropHandle::new(coracle_tasks::spawn(task))
     }
 
+    /// The log requests no room, so what is expendable goes one default threshold before any pod would be refused. A server
+    /// without an agent reclaims nothing else.
+    fn missed_margin(&self) -> Option<Amount> {
+        let space = room::measure(&self.data_dir).ok()?;
+        let default = space.default_threshold();
+        let highest = Amount {
+            bytes: self.thresholds.highest(&[Signal::NodeFs, Signal::ImageFs], space.capacity.bytes),
+            inodes: self.thresholds.highest(&[Signal::NodeFsInodes, Signal::ImageFsInodes], space.capacity.inodes),
+        };
+        // No removal satisfies a threshold of the whole disk.
+        let highest = highest.combine(space.capacity, |threshold, all| if threshold < all { threshold } else { 0 });
+        room::protect(&self.data_dir, highest.bytes);
+        let wanted = highest.combine(default, u64::max).plus(default);
+        space.lack(wanted).map(|_| wanted)
+    }
+
     fn poll(mut self) -> Self {
+        self.missed_margin = self.missed_margin();
         let (fault, reserve) = (probe::fault(&self.data_dir, MIN_ROOM), self.reserve());
         match fault {
             None => reserve.fill(&self.thresholds),
@@ -94,50 +129,18 @@ impl Disk {
     fn shortages(&self) -> Vec<Shortage> {
         self.thresholds.met(&signals::read_disks(&self.data_dir, &self.data_dir))
     }
-
-    fn report(&mut self, condition: Option<Condition>) {
-        if self.described.is_some_and(|(known, at)| Some(known) == condition && at.elapsed() < DESCRIPTION_TTL) {
-            return;
-        }
-        self.findings.set(KEY, condition.map(|condition| describe(&self.data_dir, condition)));
-        self.described = condition.map(|condition| (condition, Instant::now()));
-    }
 }
 
 /// Gives a stopped server's reserve to a restore or a reset, if the disk is nearly full.
 pub fn release_reserve(data_dir: &Path) {
-    if crate::lock::DataDirLock::holder(data_dir).is_none() && coracle_common::room::check(data_dir, 1).is_err() {
+    if crate::lock::DataDirLock::holder(data_dir).is_none() && room::check(data_dir, 1).is_err() {
         Reserve::of(data_dir, true).shrink_to(0);
     }
 }
 
 /// Why the disk takes no write, for a command that finds no process to report it. Blocks.
 pub fn finding(data_dir: &Path) -> Option<Finding> {
-    probe::fault(data_dir, MIN_ROOM).map(|fault| describe(data_dir, Condition::Unwritable(fault)))
-}
-
-fn describe(data_dir: &Path, condition: Condition) -> Finding {
-    let path = data_dir.display();
-    let severity = if matches!(condition, Condition::Short(_)) { Severity::Warning } else { Severity::Critical };
-    let (state, counts_inodes) = match condition {
-        Condition::Unwritable(Fault::ReadOnly) => {
-            let finding = Finding::coded(
-                Code::DiskReadOnly,
-                format!("the file system of {path} is read-only"),
-                "look for disk errors in `dmesg`, then repair (fsck) or remount it; Coracle continues once it is writable",
-            )
-            .with_severity(Severity::Critical);
-            return Finding { blocking: true, ..finding };
-        }
-        Condition::Unwritable(Fault::NoSpace) => ("is full", false),
-        Condition::Unwritable(Fault::NoInodes) => ("is full (no free inodes)", true),
-        Condition::Short(Signal::NodeFsInodes | Signal::ImageFsInodes) => ("is nearly full (few free inodes)", true),
-        Condition::Short(_) => ("is nearly full", false),
-    };
-    Finding::coded(
-        if severity == Severity::Warning { Code::DiskSpaceLow } else { Code::DiskFull },
-        format!("the disk of {path} {state}: {}", consumers::describe(data_dir, counts_inodes)),
-        format!("free disk space, but keep {path}/server, or enlarge the disk; Coracle then continues by itself"),
-    )
-    .with_severity(severity)
+    let condition = Condition::Unwritable(probe::fault(data_dir, MIN_ROOM)?);
+    let disk = coracle_volumes::usage::of_file_system(data_dir).unwrap_or_default();
+    Some(warning::describe(&Layout::new(data_dir, None), data_dir, &disk, condition))
 }

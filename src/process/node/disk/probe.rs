@@ -5,9 +5,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use coracle_common::files::block_size;
+use coracle_common::room::measure;
 use nix::fcntl::{FallocateFlags, OFlag, fallocate};
-use nix::sys::statvfs::statvfs;
 
 /// Bytes that a start needs at least.
 pub(super) const MIN_ROOM: u64 = 1 << 20;
@@ -28,12 +27,12 @@ pub(super) fn fault(data_dir: &Path, bytes: u64) -> Option<Fault> {
     if opened.is_err_and(|error| error.kind() == ErrorKind::ReadOnlyFilesystem) {
         return Some(Fault::ReadOnly);
     }
-    let disk = statvfs(data_dir).ok().filter(|disk| disk.blocks() > 0)?;
+    let disk = measure(data_dir).ok().filter(|disk| disk.capacity.bytes > 0)?;
     // XFS derives its free inodes from its free blocks, so the blocks come first.
-    if disk.blocks_available().saturating_mul(block_size(&disk)) < bytes && !fits(data_dir, bytes) {
+    if disk.available.bytes < bytes && !fits(data_dir, bytes) {
         return Some(Fault::NoSpace);
     }
-    (disk.files() > 0 && disk.files_free() < MIN_INODES).then_some(Fault::NoInodes)
+    (disk.capacity.inodes > 0 && disk.free.inodes < MIN_INODES).then_some(Fault::NoInodes)
 }
 
 /// Only an attempt shows this: root may use more than the available blocks, but not all free ones.
@@ -42,7 +41,7 @@ pub(super) fn fits(data_dir: &Path, bytes: u64) -> bool {
     match file.and_then(|file| allocate(&file, bytes)) {
         Ok(()) => true,
         Err(error) if error.kind() == ErrorKind::Unsupported => {
-            statvfs(data_dir).is_ok_and(|disk| disk.blocks_free().saturating_mul(block_size(&disk)) >= bytes)
+            measure(data_dir).is_ok_and(|disk| disk.free.bytes >= bytes)
         }
         Err(error) => !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded),
     }

@@ -1,22 +1,27 @@
 //! Makes room before a start. The store cannot start on a full disk, and a server's node starts after the store, so this uses neither.
 //!
 //! It stops at the first of these steps that leaves room:
-//! 1. Delete the logs of deleted pods, and then what exited containers and ended pods have left.
+//! 1. Delete the trash of pushed images, the logs of deleted pods, and then what exited containers and ended pods have left.
 //! 2. Evict the pods that hold significant ephemeral storage, one at a time.
 //! 3. Release one file of the reserve. If a pod takes that space, evict it. If nothing does, release half of the rest.
-//! 4. Wait.
+//! 4. Purge deleted volumes, if that makes enough room.
+//! 5. Wait.
+//!
+//! Only the store knows which images are needed, so no other file of an image goes.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use coracle_common::findings::{Code, Finding};
 use coracle_common::instance::Instance;
+use coracle_common::room::{self, Amount, Goal, Kind, Need, Outcome};
 use coracle_kubelet::eviction::benefit::least_gain;
-use coracle_kubelet::eviction::deleted_volumes;
 use coracle_kubelet::eviction::pod_files::PodFiles;
 use coracle_kubelet::eviction::signals::{Resource, Shortage};
 use coracle_runtime::{FilesystemUsage, stats};
+use coracle_volumes::deleted::DeletedVolumes;
 use nix::errno::Errno;
 
 use super::probe::{self, Fault, MIN_ROOM};
@@ -33,6 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(1800));
 /// Bytes for a log segment and a checkpoint.
 const WORKING_ROOM: u64 = 4 << 20;
+/// A restore is pending or has just taken place, and its snapshot may list files that are in the trash.
+const RESTORE_NOTES: [&str; 2] = ["server/again.json", "server/restored.json"];
 /// Within the range of `off_t` on every architecture.
 const MAX_ROOM: u64 = 1 << 30;
 
@@ -135,7 +142,7 @@ impl Disk {
 
     /// Returns whether anything was gained.
     fn step(&self, fault: Fault, wanted: u64) -> bool {
-        if coracle_kubelet::deleted_pods::purge(&self.data_dir.join("agent")) {
+        if self.empty_trash() || coracle_kubelet::deleted_pods::purge(&self.data_dir.join("agent")) {
             sleep(SETTLE_TIME);
             return true;
         }
@@ -145,16 +152,39 @@ impl Disk {
         if probe::fault(&self.data_dir, wanted).is_none() {
             return true;
         }
-        if deleted_volumes::purge_for_start(&self.data_dir, &self.thresholds, wanted) {
-            return true;
-        }
         // Without a threshold in --eviction-hard, no pod is evicted.
         let resource = if fault == Fault::NoInodes { Resource::Inodes } else { Resource::Disk };
         let shortage = self.shortages().into_iter().find(|shortage| shortage.signal.resource() == resource);
         // Without a reserve, any room for the store is worth a pod.
         let is_last_resort = self.is_server && self.reserve().parts() == 0;
         let evict = |shortage| pods.evict_first(&shortage, if is_last_resort { 0 } else { least_gain(&shortage) });
-        shortage.is_some_and(evict) || self.release(&pods, shortage, fault, wanted)
+        shortage.is_some_and(evict) || self.release(&pods, shortage, fault, wanted) || self.purge_deleted(fault, wanted)
+    }
+
+    /// Returns whether a file was removed.
+    fn empty_trash(&self) -> bool {
+        let images = self.data_dir.join("server/images");
+        let is_restoring = RESTORE_NOTES.iter().any(|note| self.data_dir.join(note).exists());
+        if is_restoring || !room::frees_space_for(&images, &self.data_dir) {
+            return false;
+        }
+        let list =
+            |folder: PathBuf| std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        let trash = list(images).flat_map(|namespace| list(namespace.join("trash")));
+        trash.filter(|file| std::fs::remove_file(file).is_ok()).count() > 0
+    }
+
+    /// Returns whether that has made room.
+    fn purge_deleted(&self, fault: Fault, wanted: u64) -> bool {
+        let items = Arc::new(DeletedVolumes::load(&self.data_dir.join("agent"))).items(&self.data_dir, false);
+        let has_any = !items.is_empty();
+        let wanted =
+            Amount { bytes: wanted, inodes: if fault == Fault::NoInodes { room::SIGNIFICANT.inodes } else { 0 } };
+        let reclaim =
+            room::reclaim(&self.data_dir, Need { wanted, reach: Kind::DeletedVolume, goal: Goal::Whole }, items);
+        has_any
+            && tokio::runtime::Handle::current().block_on(reclaim) == Outcome::Relieved
+            && probe::fault(&self.data_dir, wanted.bytes).is_none()
     }
 
     fn release(&self, pods: &PodFiles, shortage: Option<Shortage>, fault: Fault, wanted: u64) -> bool {

@@ -78,7 +78,7 @@ impl Binaries {
         let path = self.partial_path(binary);
         let known = self.appended.lock().take().and_then(|(last, known)| (last == path).then_some(known));
         let mut file = self.open(&path, binary, known)?;
-        coracle_common::room::check(&self.directory, binary.size.saturating_sub(offset))?;
+        let _grant = coracle_common::room::grant_blocking(&path, binary.size.saturating_sub(offset))?;
         let written = file.append(bytes);
         // After a failure of the disk, the transfer resumes from what has arrived.
         if matches!(written, Err(ReceiveError::TooLarge { .. })) {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use coracle_common::instance::Instance;
+use coracle_common::room;
 use coracle_common::upgrade::release::Binary;
 use nix::unistd::{AccessFlags, access};
 use serde::{Deserialize, Serialize};
@@ -17,8 +18,6 @@ use super::binaries::copy_verified;
 const PACKAGED: &str = "/usr/lib/coracle/packaged";
 /// Where packages install the binary.
 const PACKAGED_BINARY: &str = "/usr/bin/coracle";
-/// Bytes that an upgrade leaves free.
-const RESERVE: u64 = 64 << 20;
 
 /// The paths of an instance's binary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,9 +66,9 @@ impl Installation {
     pub fn check_room(&self, data_dir: &Path, held: u64, installed: u64) -> anyhow::Result<()> {
         let device = |path: &Path| fs::metadata(path).map(|data| data.dev()).ok();
         if device(data_dir) == device(self.directory()) {
-            return check_free(data_dir, held + installed);
+            return Ok(room::check(data_dir, held + installed)?);
         }
-        check_free(data_dir, held).and_then(|()| check_free(self.directory(), installed))
+        Ok(room::check(data_dir, held).and_then(|()| room::check(self.directory(), installed))?)
     }
 
     /// Copies a binary to [`Installation::candidate`], and verifies it on the way.
@@ -114,19 +113,6 @@ fn owner(kind: &str, binary: &Path) -> Option<String> {
         _ => "its package manager",
     };
     Some(format!("a package: install the new package with {command}, one machine at a time"))
-}
-
-fn check_free(directory: &Path, needed: u64) -> anyhow::Result<()> {
-    let disk = nix::sys::statvfs::statvfs(directory).with_context(|| format!("measure {}", directory.display()))?;
-    let free = disk.blocks_available() * coracle_common::files::block_size(&disk);
-    let (path, wanted) = (directory.display(), needed + RESERVE);
-    ensure!(
-        needed == 0 || free >= wanted,
-        "{path} has {} MiB free, and the upgrade needs {} MiB: free disk space",
-        free >> 20,
-        wanted.div_ceil(1 << 20)
-    );
-    Ok(coracle_common::room::check(directory, needed)?)
 }
 
 #[cfg(test)]

@@ -5,13 +5,13 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::usage;
+use super::measure;
 
 /// Two measurements of the same free space may differ by so many bytes.
 const TOLERANCE: u64 = 64 << 20;
 
 /// The storage from which a folder takes its space.
-#[derive(Debug, PartialEq, Eq, Hash)]
+#[derive(Debug, PartialEq, Eq)]
 pub(super) enum Pool {
     Device(u64),
     /// The device number of the superblock, which all subvolumes share.
@@ -25,7 +25,7 @@ impl Pool {
     pub fn of(folder: &Path) -> Option<Self> {
         let device = device(folder)?;
         // Subvolumes and datasets have anonymous devices.
-        if rustix::fs::major(device) != 0 {
+        if nix::sys::stat::major(device) != 0 {
             return Some(Self::Device(device));
         }
         Some(Self::of_mount(folder).unwrap_or(Self::Device(device)))
@@ -61,8 +61,8 @@ pub fn frees_space_for(base: &Path, target: &Path) -> bool {
         return false;
     }
     // A target with less space than the base is limited by a quota of its own.
-    match (usage::of_file_system(base), usage::of_file_system(target)) {
-        (Ok(base), Ok(target)) => base.available_bytes <= target.available_bytes.saturating_add(TOLERANCE),
+    match (measure(base), measure(target)) {
+        (Ok(base), Ok(target)) => base.available.bytes <= target.available.bytes.saturating_add(TOLERANCE),
         _ => false,
     }
 }

@@ -1,0 +1,211 @@
+//! Finds a volume that keeps growing beyond its claim, on one disk.
+//!
+//! Stopping its pod frees nothing, so the disk stays short. If only copies were then purged, the pod would return and take their
+//! room too. A marker therefore holds them back until the shortage ends or no volume exceeds its claim, also across restarts.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use coracle_common::room::{self, Amount, SIGNIFICANT};
+use coracle_volumes::sizes::{Measured, Size, Sizes};
+
+/// Volumes are followed from when the disk has less than so many times its threshold.
+const NEAR_FACTOR: u64 = 4;
+/// Growth that ended longer before the shortage has not caused it.
+const RECENT: Duration = Duration::from_secs(15);
+/// The least and the most time that a shortage waits for the measurements of volumes.
+const DECISION_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+
+/// What a disk has, in bytes.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Level {
+    pub available: u64,
+    pub threshold: u64,
+    /// It lacks bytes, and the grace period of that is over.
+    pub is_short: bool,
+}
+
+impl Level {
+    pub fn is_near(self) -> bool {
+        self.available < self.threshold.saturating_mul(NEAR_FACTOR)
+    }
+
+    fn least_growth(self) -> u64 {
+        room::least_gain(Amount::of_bytes(self.threshold)).bytes / 2
+    }
+}
+
+/// The volumes of one disk.
+#[derive(Default)]
+pub(super) struct Growth {
+    level: Level,
+    near_since: Option<Instant>,
+    short_since: Option<Instant>,
+    volumes: BTreeMap<PathBuf, Track>,
+    has_marker: bool,
+    /// The disk had plenty at the last update, and has no marker.
+    is_idle: bool,
+}
+
+struct Track {
+    volume: Measured,
+    size: Size,
+    /// Its first measurement while it is followed, and what was available then.
+    base: Option<(Size, u64)>,
+    /// The last measurement that showed growth.
+    spurt: Option<Size>,
+}
+
+impl Track {
+    fn is_beyond_claim(&self) -> bool {
+        self.volume.requested.is_some_and(|requested| self.size.bytes > requested)
+    }
+}
+
+impl Growth {
+    /// Takes in a measurement of the disk, and the latest sizes of its volumes.
+    pub async fn update(&mut self, agent_dir: &Path, disk: &Path, level: Level) {
+        if self.is_idle && !level.is_near() {
+            return;
+        }
+        let (agent_dir, disk) = (agent_dir.to_owned(), disk.to_owned());
+        let read = coracle_tasks::spawn_blocking(move || {
+            let marker = marker(&agent_dir, &disk);
+            if !level.is_short {
+                let _ = fs::remove_file(&marker);
+            }
+            let mut volumes = Sizes::global().all();
+            // A volume on a network file system has no size, and is not touched here.
+            volumes.retain(|volume| volume.size.is_some() && room::frees_space_for(&volume.path, &disk));
+            (volumes, marker.exists())
+        });
+        let Ok((volumes, has_marker)) = read.await else { return };
+        let is_falling = self.level.available.saturating_sub(level.available) >= level.least_growth();
+        self.has_marker = has_marker;
+        self.observe(volumes, level, Instant::now());
+        if level.is_near() && (is_falling || self.is_undecided(Instant::now())) {
+            Sizes::global().hurry();
+        }
+    }
+
+    fn observe(&mut self, volumes: Vec<Measured>, level: Level, now: Instant) {
+        let mut before = std::mem::take(&mut self.volumes);
+        self.level = level;
+        self.is_idle = !level.is_near();
+        self.short_since = level.is_short.then(|| self.short_since.unwrap_or(now));
+        self.near_since = level.is_near().then(|| self.near_since.unwrap_or(now));
+        let Some(since) = self.near_since else { return };
+        for volume in volumes {
+            let Some(size) = volume.size else { continue };
+            let (base, spurt) = before.remove(&volume.path).map_or((None, None), |track| (track.base, track.spurt));
+            let base = base.or((size.at >= since).then_some((size, level.available)));
+            let spurt = if size.growth > 0 { Some(size) } else { spurt };
+            self.volumes.insert(volume.path.clone(), Track { volume, size, base, spurt });
+        }
+    }
+
+    /// The volumes that exceed their claims and fill the disk.
+    pub fn overgrown(&self) -> impl Iterator<Item = &Measured> {
+        self.volumes
+            .values()
+            .filter(|track| track.is_beyond_claim() && self.is_filling(track))
+            .map(|track| &track.volume)
+    }
+
+    fn is_filling(&self, track: &Track) -> bool {
+        let Some((spurt, since)) = track.spurt.zip(self.short_since) else { return false };
+        if since.saturating_duration_since(spurt.at) > RECENT {
+            return false;
+        }
+        let least = self.level.least_growth();
+        // Nothing can grow on a disk that is completely full, so the last growth must do.
+        if self.level.available < SIGNIFICANT.bytes && spurt.growth >= least {
+            return true;
+        }
+        // Its growth must be a good part of what the disk has lost.
+        track.base.is_some_and(|(base, available)| {
+            track.size.bytes.saturating_sub(base.bytes) >= least.max(available.saturating_sub(self.level.available) / 4)
+        })
+    }
+
+    /// Whether measurements are missing that could show an overgrown volume.
+    pub fn is_undecided(&self, now: Instant) -> bool {
+        let Some(since) = self.short_since else { return false };
+        let is_open = |track: &Track| {
+            let has_two = track.base.is_some_and(|(base, _)| track.size.at > base.at);
+            !track.volume.pods.is_empty() && (track.size.at < since || (track.is_beyond_claim() && !has_two))
+        };
+        // After a start, the volume that has caused a marker may not be measured yet.
+        let is_waiting = self.volumes.values().any(is_open) || (self.has_marker && !self.is_held());
+        now.saturating_duration_since(since) < if is_waiting { DECISION_DELAY.1 } else { DECISION_DELAY.0 }
+    }
+
+    /// Whether the shortage is the work of a stopped pod. The claim of a volume without a pod may be unknown.
+    pub fn is_held(&self) -> bool {
+        self.has_marker
+            && self.volumes.values().any(|track| track.is_beyond_claim() || track.volume.requested.is_none())
+    }
+
+    /// Growth before a pod was stopped is not held against the next pod.
+    pub fn restart(&mut self) {
+        self.near_since = None;
+        self.volumes.clear();
+    }
+}
+
+/// Records that a pod is stopped for filling the disk of `disk`. The marker needs no block. This blocks.
+pub(super) fn note_stop(agent_dir: &Path, disk: &Path) {
+    if let Err(error) = fs::File::create(marker(agent_dir, disk)) {
+        tracing::warn!(%error, "failed to record that a pod has filled the disk");
+    }
+}
+
+fn marker(agent_dir: &Path, disk: &Path) -> PathBuf {
+    agent_dir.join(format!("overgrown-{}", fs::metadata(disk).map_or(0, |found| found.dev())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// Observes a volume with a claim of 100 MiB every 2 s, on a disk with a threshold of 40 MiB. Each step has the MiB of the
+    /// volume and those available. Returns whether it is overgrown in the end, and whether that is undecided.
+    fn verdict(steps: &[(u64, u64)]) -> (bool, bool) {
+        let (mut growth, mut now, mut last) = (Growth::default(), Instant::now(), 0);
+        for (held, available) in steps {
+            now += Duration::from_secs(2);
+            let size = Size { bytes: held * MIB, inodes: 1, growth: (held - last) * MIB, at: now };
+            last = *held;
+            let volume = Measured {
+                requested: Some(100 * MIB),
+                pods: vec!["p".to_owned()],
+                size: Some(size),
+                ..Measured::default()
+            };
+            let level = Level { available: available * MIB, threshold: 40 * MIB, is_short: *available < 40 };
+            growth.observe(vec![volume], level, now);
+        }
+        (growth.overgrown().count() == 1, growth.is_undecided(now))
+    }
+
+    #[test]
+    fn only_a_volume_that_fills_the_disk_beyond_its_claim_is_overgrown() {
+        assert!(verdict(&[(200, 100), (230, 70), (265, 35)]).0);
+        assert!(verdict(&[(200, 500), (700, 0)]).0, "it has filled the disk between two measurements");
+        assert!(!verdict(&[(20, 100), (50, 70), (85, 35)]).0, "it is within its claim");
+        assert!(!verdict(&[(200, 150), (210, 140), (210, 20)]).0, "another file has taken the room");
+        assert!(!verdict(&[(200, 70), (230, 41), (230, 45)]).0, "the disk is not short");
+    }
+
+    #[test]
+    fn a_sudden_shortage_waits_for_a_second_measurement() {
+        assert_eq!(verdict(&[(200, 500), (200, 20)]), (false, true));
+        assert_eq!(verdict(&[(200, 500), (200, 20), (200, 20)]), (false, false));
+        assert_eq!(verdict(&[(200, 500), (200, 20), (210, 10)]), (true, false));
+    }
+}
