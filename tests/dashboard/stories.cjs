@@ -334,7 +334,7 @@ story("the history and the lists show what an application has used, and how its 
   await page.sees(/^\d restarts? around/);
   await page.visit("/r/nodes/s1?tab=history");
   await page.sees(/^Disk \d/);
-  for (const [list, cell] of [["services", /^100%$/], ["persistentvolumeclaims", /^\d+% of [\d.]+ .iB$/], ["nodes", /^\d+%$/]]) {
+  for (const [list, cell] of [["services", /^100%$/], ["persistentvolumeclaims", /^[\d.]+ \w*B of [\d.]+ .iB$/], ["nodes", /^\d+%$/]]) {
     await page.visit(`/r/${list}?ns=night`);
     await page.locator(".grid td").getByText(cell).first().waitFor();
   }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::assert_eventually;
 use crate::harness::{Server, binary};
@@ -71,13 +71,38 @@ fn a_database_keeps_its_data_until_its_claim_is_deleted() {
     assert_eventually!(60, "the pod is reached again", server.kubectl_try(&["exec", "db-0", "--", "cat", file]));
     replace_pod(&server);
 
-    let more = r#"{"spec": {"resources": {"requests": {"storage": "2Gi"}}}}"#;
-    server.kubectl(&["patch", "pvc", "data-db-0", "-p", more]);
-    server.kubectl(&["wait", "pvc/data-db-0", "--for=jsonpath={.status.capacity.storage}=2Gi", "--timeout=60s"]);
+    let request = |size: &str, outcome: &str| {
+        let patch = json!({"spec": {"resources": {"requests": {"storage": size}}}}).to_string();
+        server.kubectl(&["patch", "pvc", "data-db-0", "-p", &patch]);
+        server.kubectl(&["wait", "pvc/data-db-0", &format!("--for=jsonpath={outcome}"), "--timeout=60s"]);
+        let shown = "jsonpath={.status.capacity.storage} {.status.conditions[*].type}";
+        server.kubectl(&["get", "pvc", "data-db-0", "-o", shown]).trim().to_owned()
+    };
+    let infeasible = "{.status.allocatedResourceStatuses.storage}=ControllerResizeInfeasible";
+    assert_eq!(request("900Pi", infeasible), "1Gi ControllerResizeError");
+    assert_eq!(request("2Gi", "{.status.capacity.storage}=2Gi"), "2Gi");
 
     server.kubectl(&["delete", "statefulset", "db"]);
     server.kubectl(&["wait", "pod/db-0", "--for=delete", "--timeout=60s"]);
     assert!(folder.join("precious").exists(), "a claim outlives its StatefulSet");
+
+    let shows = |exists: bool, mebibytes: Option<u64>| {
+        assert_eventually!(60, "the node reports the volume without a pod", {
+            let list: Value = serde_json::from_str(&server.coracle(&["volume", "ls", "-o", "json"])).unwrap();
+            let row = &list["volumes"][0];
+            let is_shown = row["exists"] == exists && row["used"].as_u64().map(|bytes| bytes >> 20) == mebibytes;
+            if is_shown { Ok(()) } else { Err(row.to_string()) }
+        });
+    };
+    std::fs::write(folder.join("large"), vec![1; 3 << 20]).unwrap();
+    shows(true, Some(3));
+    let away = server.data_dir().join("away");
+    std::fs::rename(&folder, &away).unwrap();
+    shows(false, None);
+    let status = server.coracle(&["status"]);
+    assert!(status.contains("pvc default/data-db-0 has no data"), "{status}");
+    std::fs::rename(&away, &folder).unwrap();
+
     server.kubectl(&["delete", "pvc", "data-db-0"]);
     server.kubectl(&["wait", &format!("pv/{volume}"), "--for=delete", "--timeout=60s"]);
     assert_eq!(folders(&server), [folder.with_file_name(".deleted")]);

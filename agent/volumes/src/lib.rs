@@ -41,7 +41,8 @@
 //! | [`pod_copy`] | the copy of a pod on disk, used while no server is reachable |
 //! | [`memory_share`] | the limit on what the node keeps in memory for a namespace's pods |
 //! | [`reads`] | API reads for pods, cached for server outages |
-//! | [`usage`] | how much a volume holds |
+//! | [`usage`] | how full the file system of a volume is |
+//! | [`sizes`] | whether the folders of claims exist, and how much they hold |
 //!
 //! Secrets, tokens and downward API files lie below `/run`, so that they never reach a disk.
 #![forbid(unsafe_code)]
@@ -77,6 +78,7 @@ pub mod pod_volumes;
 pub mod projection;
 pub mod reads;
 pub mod record;
+pub mod sizes;
 pub mod subpath;
 pub mod token;
 pub mod trust_bundles;
@@ -192,6 +194,16 @@ pub enum VolumeError {
     NotIssued {
         /// Its `signerName`.
         signer: String,
+    },
+    /// An expansion exceeds what the volume holds and its disk has free.
+    #[error(
+        "the volume can grow to {} MiB on its disk, not to {} MiB", possible >> 20, requested.div_ceil(1 << 20)
+    )]
+    BeyondDisk {
+        /// In bytes.
+        requested: u64,
+        /// In bytes.
+        possible: u64,
     },
     /// Its signer will issue no certificate.
     #[error(transparent)]

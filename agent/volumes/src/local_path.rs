@@ -18,7 +18,8 @@ use serde_json::{Value, json};
 
 use super::host::VolumeHost;
 use super::record;
-use super::{VolumeError, deleted, remove_folder};
+use super::sizes::Sizes;
+use super::{Usage, VolumeError, deleted, remove_folder, usage};
 
 /// Creates or expands the folder `name` as the query specifies.
 pub async fn provision(host: &VolumeHost, name: &str, query: &Query) -> Result<Value, VolumeError> {
@@ -27,12 +28,26 @@ pub async fn provision(host: &VolumeHost, name: &str, query: &Query) -> Result<V
         let path = place.path()?;
         if !expand {
             make(&place)?;
+        } else if path.exists() {
+            // A quota hides the size of the disk within the folder.
+            let disk = usage::of_file_system(&path.with_file_name(""))?;
+            check_expansion(bytes.get(), Sizes::global().of(&path).and_then(|it| Some(it.size?.bytes)), &disk)?;
         }
         let limited =
             project_quota::set_limit(&path, bytes.get()).map_err(VolumeError::io("set the quota of", &path))?;
+        Sizes::global().note_request(&path, bytes.get());
         Ok(json!({"path": path, "limited": limited}))
     })
     .await
+}
+
+/// A volume of unknown size may be all that the disk holds. Some file systems report no size.
+fn check_expansion(requested: u64, held: Option<u64>, disk: &Usage) -> Result<(), VolumeError> {
+    let possible = held.unwrap_or(disk.used_bytes).saturating_add(disk.available_bytes);
+    if disk.capacity_bytes > 0 && requested > possible {
+        return Err(VolumeError::BeyondDisk { requested, possible });
+    }
+    Ok(())
 }
 
 pub(crate) fn requested_bytes(query: &Query) -> Result<NonZeroU64, VolumeError> {
@@ -184,6 +199,16 @@ mod tests {
         for name in ["..", "pvc-/../x", "other", "pvc-A", "pvc-%2f"] {
             assert!(checked(name).is_err(), "{name}");
         }
+    }
+
+    #[test]
+    fn a_volume_can_grow_by_what_its_disk_has_free() {
+        let disk = Usage { capacity_bytes: 100, used_bytes: 60, available_bytes: 35, ..Usage::default() };
+        assert!(check_expansion(45, Some(10), &disk).is_ok());
+        assert!(check_expansion(46, Some(10), &disk).is_err());
+        assert!(check_expansion(95, None, &disk).is_ok());
+        assert!(check_expansion(96, None, &disk).is_err());
+        assert!(check_expansion(96, Some(10), &Usage::default()).is_ok());
     }
 
     #[test]

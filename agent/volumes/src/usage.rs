@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
-use coracle_common::files::block_size;
+use coracle_common::room;
 use coracle_runtime::FilesystemUsage;
 use coracle_runtime::stats::measure;
-use nix::sys::statvfs::statvfs;
 
 use super::VolumeError;
 
@@ -31,15 +30,14 @@ pub struct Usage {
 /// # Errors
 /// When the file system does not answer.
 pub fn of_file_system(path: &Path) -> Result<Usage, VolumeError> {
-    let found = statvfs(path).map_err(|errno| VolumeError::io("statfs", path)(errno.into()))?;
-    let block = block_size(&found);
+    let space = room::measure(path).map_err(VolumeError::io("statfs", path))?;
     Ok(Usage {
-        used_bytes: (found.blocks() - found.blocks_free()) * block,
-        capacity_bytes: found.blocks() * block,
-        available_bytes: found.blocks_available() * block,
-        inodes_used: found.files() - found.files_free(),
-        inodes: found.files(),
-        inodes_free: found.files_free(),
+        used_bytes: space.used().bytes,
+        capacity_bytes: space.capacity.bytes,
+        available_bytes: space.available.bytes,
+        inodes_used: space.used().inodes,
+        inodes: space.capacity.inodes,
+        inodes_free: space.free.inodes,
     })
 }
 

@@ -1,4 +1,4 @@
-//! Backups, restores and moves of `local-path` volumes. The leader directs them; nodes copy, and Jobs run restic.
+//! Backups, restores and moves of the volumes that are directories of nodes. The leader directs them; nodes copy, and Jobs run restic.
 //!
 //! An operation is a ConfigMap that a command or the schedule has created. It runs as one function, from its start in every
 //! attempt and under every leader. That is safe because its work is hidden until one write to the PersistentVolume makes it count.
@@ -9,6 +9,7 @@
 //! | [`settings`] | the server's configuration |
 //! | [`record`] | operations, the state of the repository and grants, as ConfigMaps |
 //! | [`volume`] | a volume with its claim, and what its annotations record |
+//! | [`host`], [`skipped`] | `local` and `hostPath` volumes; why a claim is not backed up |
 //! | `runner`, `due` | which operation runs next; which are to be created |
 //! | `cluster`, `pods` | the caches, and the pods of a claim |
 //! | `run`, `node` | one operation: attempts, progress, workspaces on nodes |
@@ -27,9 +28,12 @@
 //! | `restorable` | the status of each volume, by what the repository holds |
 //! | `doubt` | what the choice of a backup passes over |
 //! | `survivors` | data that is newer than the backup of a deleted claim |
+//! | [`unclaimed`] | the backups of claims that a restored snapshot lacks |
 //! | `fallback` | when a recovery may replace a volume by its backup |
+//! | `expectation` | what a node is told about the volumes that it should have |
 //! | `refusal` | why an operation cannot be done |
 //! | [`inventory`], [`problems`] | what reports read; findings and metrics |
+//! | [`coverage`] | which claims a recovery would bring back, and to which time |
 //! | `interruptions` | tests that interrupt the operations at every request |
 //!
 //! The one task waits until backups are configured or an operation exists, and then runs until the term ends.
@@ -39,13 +43,16 @@ mod backup;
 mod batch;
 pub mod catalog;
 mod cluster;
+pub mod coverage;
 mod doubt;
 mod due;
 mod exclusion;
+mod expectation;
 mod fallback;
 mod fill;
 mod former;
 mod hooks;
+pub mod host;
 #[cfg(test)]
 mod interruptions;
 pub mod inventory;
@@ -68,12 +75,14 @@ mod restore;
 mod run;
 mod runner;
 pub mod settings;
+pub mod skipped;
 mod space;
 mod survivors;
 mod switch;
 #[cfg(test)]
 mod testing;
 mod turns;
+pub mod unclaimed;
 mod usage;
 pub mod volume;
 mod workloads;
@@ -99,6 +108,9 @@ pub trait Host: Send + Sync {
     /// # Errors
     /// The settings are invalid.
     fn repository(&self) -> Result<Repository, String>;
+
+    /// Whether the bucket is known to hold no repository.
+    fn lacks_bucket_repository(&self) -> BoxFuture<'_, bool>;
 
     /// The [`Situation::recovery`] is recorded in the cluster.
     fn forget_recovery(&self);

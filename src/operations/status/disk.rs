@@ -3,28 +3,16 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use coracle_common::files::block_size;
 use coracle_common::findings::{Code, Finding, Severity};
+use coracle_common::room;
 use coracle_common::status::disk::Disk;
 
 /// A sync that takes longer is worth a warning: every write waits for one.
 const SLOW_SYNC: Duration = Duration::from_millis(100);
-/// Less than this free is worth a warning.
-const LITTLE_SPACE: u64 = 1 << 30;
-
-/// Bytes free and bytes in all. Blocks.
-pub fn space(data_dir: &Path) -> (u64, u64) {
-    let all = nix::sys::statvfs::statvfs(data_dir);
-    all.map_or((0, 0), |all| (all.blocks_available() * block_size(&all), all.blocks() * block_size(&all)))
-}
-
-pub fn of_space(free: u64) -> Option<Finding> {
-    let what = format!("only {} MiB are free on the disk of the data directory", free >> 20);
-    (free < LITTLE_SPACE).then(|| Finding::coded(Code::DiskSpaceLow, what, "free disk space"))
-}
 
 pub fn measure_disk(data_dir: &Path) -> Disk {
-    let (free, size) = space(data_dir);
+    let space = room::measure(data_dir).unwrap_or_default();
+    let (free, size) = (space.available.bytes, space.capacity.bytes);
     let probe = data_dir.join("server/status.probe");
     let begin = Instant::now();
     let synced = std::fs::File::create(&probe).and_then(|mut file| {

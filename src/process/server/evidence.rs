@@ -3,15 +3,21 @@
 use std::sync::Arc;
 
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::client::Resource;
 use coracle_apimachinery::names;
+use coracle_apimachinery::reading::Partial;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::transport::protocols::Protocols;
 use coracle_common::endpoint::CallError;
+use coracle_common::evidence::volume::NodeVolume;
 use coracle_common::evidence::{CLUSTER_BYTES, Evidence, MACHINE_BYTES};
 use coracle_common::routes;
 use coracle_http::server::respond;
 use coracle_status::evidence::{self, ServerRequest};
 use coracle_status::network::Probes;
+use coracle_storage::objects::Objects;
+use coracle_volume_operations::inventory::{self, Visitor};
+use coracle_volume_operations::volume::Volume;
 use futures::FutureExt;
 use http::{Response, StatusCode};
 
@@ -35,7 +41,16 @@ pub(crate) fn attach(admin: &Admin, protocols: &Protocols) {
 pub(crate) async fn refresh(admin: &Admin, probes: Probes) {
     let shared = Arc::new(admin.clone());
     let request: ServerRequest = Arc::new(move |id| of_server(shared.clone(), id).boxed());
-    evidence::refresh(&admin.for_status(), request, probes).await;
+    let objects = Objects::new(admin.cluster.node.store().clone());
+    evidence::refresh(&admin.for_status(), request, Arc::new(move || node_volumes(&objects)), probes).await;
+}
+
+fn node_volumes(objects: &Objects) -> Option<Vec<NodeVolume>> {
+    // The diagnosis itself reports the objects that cannot be read.
+    let scan = |kind: &Resource, namespace: &str, visit: Visitor<'_>| {
+        objects.scan_of(kind, namespace).raw(visit).map(Partial::skip_unreadable)
+    };
+    Some(inventory::volumes(&scan, "").ok()?.iter().filter_map(Volume::expectation).collect())
 }
 
 async fn of_server(admin: Arc<Admin>, id: u64) -> Result<Evidence, CallError> {

@@ -25,9 +25,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_common::history::{History, PERIODS};
+use coracle_common::history::{Figures, History, PERIODS};
 use coracle_common::query::Query;
 use coracle_volumes::Usage;
+use coracle_volumes::sizes::Measured;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
@@ -39,6 +40,7 @@ use self::timeline::{Moment, Timeline};
 
 /// A period is reported only once it can have a sample, or the sum of several nodes would dip at its start.
 const FIRST_SAMPLE_DELAY: Duration = Duration::from_secs(30);
+const CLAIM: &str = "PersistentVolumeClaim";
 
 /// The records of this node.
 pub struct Recorder {
@@ -78,10 +80,20 @@ impl Recorder {
         Arc::new(Self { ring, current: Mutex::default(), claims: Mutex::default(), reading: Arc::default() })
     }
 
-    /// Includes the fill level of a pod's claim in the next sample.
+    /// Includes the fill level of the file system of a pod's claim in the next sample.
     pub fn note_claim(&self, pod: &Pod, claim: &str, usage: &Usage) {
-        let observation = Observation::of_pod(pod, "PersistentVolumeClaim", claim, fill(usage));
+        let observation = Observation::of_pod(pod, CLAIM, claim, fill(usage));
         self.claims.lock().insert((observation.namespace.clone(), claim.to_owned()), observation);
+    }
+
+    /// Includes the size of a claim's folder in the next sample, if it is known.
+    pub fn note_folder(&self, folder: &Measured) {
+        let Some(size) = folder.size else { return };
+        let capacity_kib = folder.requested.unwrap_or(0) >> 10;
+        let figures = Figures { used_kib: size.bytes >> 10, capacity_kib, ..Figures::default() };
+        let (namespace, object) = (folder.namespace.clone(), format!("{CLAIM}/{}", folder.claim));
+        let key = (namespace.clone(), folder.claim.clone());
+        self.claims.lock().insert(key, Observation { namespace, object, revision: None, figures });
     }
 
     /// The response to a server, in JSON. It is empty if the work has panicked.

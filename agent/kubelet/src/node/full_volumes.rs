@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::ordering::Gather;
-use coracle_apimachinery::volume::claim_name;
+use coracle_apimachinery::volume::{claim_name, claim_names};
 use coracle_common::pod::containers;
 use coracle_volumes::Usage;
+use coracle_volumes::sizes::{Presence, Sizes};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::context::Context;
 use crate::evidence::volumes;
+use crate::status::is_terminal;
 use crate::worker::PodStatuses;
 
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -33,17 +35,38 @@ pub async fn of_claims(context: &Context, pod: &Pod) -> Vec<(String, Usage)> {
 
 /// Never returns.
 pub async fn watch(context: Arc<Context>, statuses: PodStatuses) {
+    let with_claims = || {
+        let all = statuses.read();
+        let unfinished = all.values().filter(|one| !is_terminal(one.status.phase.as_deref()));
+        let users = unfinished.filter(|one| claim_names(&one.pod).next().is_some());
+        users.map(|one| (one.pod.clone(), one.status.phase.as_deref() == Some("Running"))).collect::<Vec<_>>()
+    };
+    let sizes = Box::pin(Sizes::global().watch(&context.volumes, with_claims));
+    tokio::join!(sizes, Box::pin(watch_file_systems(&context, &statuses)));
+}
+
+async fn watch_file_systems(context: &Context, statuses: &PodStatuses) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         let pods: Vec<_> = statuses.read().values().map(|published| published.pod.clone()).collect();
         let mut full = Vec::new();
-        for pod in pods {
-            let claims = tokio::time::timeout(TIMEOUT, of_claims(&context, &pod)).await.unwrap_or_default();
-            for (claim, usage) in &claims {
-                context.history.note_claim(&pod, claim, usage);
-            }
-            full.extend(volumes::of_pod(&context, &pod, &claims).await);
+        let mut folders = Sizes::global().all();
+        folders.retain(|folder| folder.is_bound);
+        for folder in &folders {
+            context.history.note_folder(folder);
         }
-        volumes::publish(&context, full);
+        for pod in pods {
+            let claims = tokio::time::timeout(TIMEOUT, of_claims(context, &pod)).await.unwrap_or_default();
+            for (claim, usage) in &claims {
+                let folder =
+                    folders.iter().find(|it| it.claim == *claim && it.namespace == containers::namespace(&pod));
+                // Only its file system describes a volume that is never walked.
+                if folder.is_none_or(|folder| folder.presence == Presence::Exists && folder.device.is_none()) {
+                    context.history.note_claim(&pod, claim, usage);
+                }
+            }
+            full.extend(volumes::of_pod(context, &pod, &claims).await);
+        }
+        volumes::publish(context, full);
     }
 }

@@ -7,7 +7,7 @@ use coracle_volume_types::{PART_MAX, READ, WRITE, deleted};
 use coracle_volumes::consistent_copy::Node;
 use coracle_volumes::deleted::{DeletedError, DeletedVolumes};
 use coracle_volumes::local_path::{provision, remove};
-use coracle_volumes::{Usage, clones, workspace};
+use coracle_volumes::{Usage, VolumeError, clones, workspace};
 use http::{Method, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
@@ -22,7 +22,7 @@ use crate::eviction::signals::Signal;
 /// | request | effect |
 /// | --- | --- |
 /// | `POST ?bytes=N` | creates it; returns its `path`, and whether it is `limited` to that size |
-/// | `POST ?bytes=N&expand=true` | the same for a folder that must exist: lost data is not replaced by an empty one |
+/// | `POST ?bytes=N&expand=true` | the same for a folder that must exist: lost data is not replaced by an empty one; 422 if its disk is too small |
 /// | `DELETE` | removes it |
 /// | either, with the name `clone` | see [`clones::request`] and [`clones::cancel`] |
 /// | any, with the name `deleted` | see [`deleted`] |
@@ -39,7 +39,10 @@ pub async fn respond(context: &Context, method: &Method, name: &str, query: &Que
             clones::cancel(host, query);
             Ok(json!({}))
         }
-        Method::POST => provision(host, name, query).await,
+        Method::POST => match provision(host, name, query).await {
+            Err(error @ VolumeError::BeyondDisk { .. }) => return failure(StatusCode::UNPROCESSABLE_ENTITY, &error),
+            result => result,
+        },
         Method::DELETE => remove(host, name, query).await.map(|removal| json!(removal)),
         _ => return answer(StatusCode::METHOD_NOT_ALLOWED, "text/plain", "POST or DELETE"),
     };
@@ -64,13 +67,14 @@ async fn respond_about_deleted(context: &Context, method: &Method, query: &Query
 }
 
 fn encode(result: Result<Value, impl std::fmt::Display>) -> Response<Body> {
-    let (code, body) = match result {
-        Ok(body) => (StatusCode::OK, body),
-        Err(error) => {
-            let body = json!({"kind": "Status", "apiVersion": "v1", "status": "Failure", "message": error.to_string()});
-            (StatusCode::INTERNAL_SERVER_ERROR, body)
-        }
-    };
+    match result {
+        Ok(body) => answer(StatusCode::OK, "application/json", body.to_string()),
+        Err(error) => failure(StatusCode::INTERNAL_SERVER_ERROR, &error),
+    }
+}
+
+fn failure(code: StatusCode, error: &dyn std::fmt::Display) -> Response<Body> {
+    let body = json!({"kind": "Status", "apiVersion": "v1", "status": "Failure", "message": error.to_string()});
     answer(code, "application/json", body.to_string())
 }
 

@@ -6,6 +6,7 @@
 //! | [`logs`], [`log_file`] | `/containerLogs` |
 //! | `deleted_pods` | `/coracle/deleted-pods`, `/coracle/purged-pods` |
 //! | `image_copies` | `/coracle/removed-images` |
+//! | `saved_images` | `/coracle/images` |
 //! | [`node_logs`] | `/logs/` |
 //! | [`exec`], [`channel`] | `/exec`, `/attach` over WebSocket |
 //! | `stream_exec` | the same over SPDY streams |
@@ -40,6 +41,7 @@ pub mod logs;
 pub mod node_logs;
 pub mod port_forward;
 pub mod sample;
+mod saved_images;
 pub mod spdy;
 pub mod stats;
 mod stream_exec;
@@ -223,6 +225,9 @@ impl NodeService {
             (routes::NODE_DELETED_POD_LOG, [uid]) => deleted_pods::log(&self.context, uid, query).await,
             (routes::NODE_PURGED_PODS, []) => deleted_pods::purge(&self.context, query).await,
             (routes::NODE_REMOVED_IMAGES, []) => image_copies::remove(self.context.clone(), query).await,
+            (routes::NODE_IMAGES, []) => saved_images::list(&self.context).await,
+            (routes::NODE_SAVED_IMAGE, []) => saved_images::describe(&self.context, query).await,
+            (routes::NODE_SAVED_LAYER, [digest]) => saved_images::layer(&self.context, digest),
             (routes::NODE_KEYS, [generation]) => self.keys(generation),
             (routes::NODE_LOCAL_PATH, [name @ (WORK | READ | WRITE)]) if request.method() == Method::POST => {
                 Box::pin(local_path::work(&self.context, name, query, request.into_body())).await
@@ -231,7 +236,10 @@ impl NodeService {
                 Ok(local_path::respond(&self.context, request.method(), folder, query).await)
             }
             (routes::NODE_PEERS, [node]) => json(json!(self.network.sighting(node)).to_string()),
-            (routes::NODE_EVIDENCE, []) => Ok(evidence::respond(&self.evidence, query.get("namespace")).await),
+            (routes::NODE_EVIDENCE, []) => {
+                Box::pin(evidence::respond(&self.evidence, &self.context.volumes, query.get("namespace"), request))
+                    .await
+            }
             (routes::NODE_HISTORY, []) => {
                 Ok(answer(StatusCode::OK, "application/json", self.context.history.clone().respond(query).await))
             }

@@ -6,6 +6,7 @@ use std::fmt::Write;
 use coracle_apimachinery::volume::claim_name;
 use coracle_common::pod::containers;
 use coracle_volumes::Usage;
+use coracle_volumes::sizes::{Measured, Sizes};
 use serde_json::{Value, json};
 
 use crate::context::Context;
@@ -50,7 +51,23 @@ pub async fn metrics(context: &Context, statuses: &PodStatuses) -> String {
             claims.insert((containers::namespace(&pod).to_owned(), claim), usage);
         }
     }
-    render(&claims)
+    render(&claims) + &render_sizes(&Sizes::global().all())
+}
+
+/// Upstream's metrics describe the whole file system, on which alerts about full volumes rely. This one describes the claim.
+fn render_sizes(folders: &[Measured]) -> String {
+    const NAME: &str = "coracle_volume_used_bytes";
+    let bound = folders.iter().filter(|folder| folder.is_bound);
+    let sizes: BTreeMap<_, _> = bound.filter_map(|it| Some(((&it.namespace, &it.claim), it.size?.bytes))).collect();
+    if sizes.is_empty() {
+        return String::new();
+    }
+    let mut out =
+        format!("# HELP {NAME} Bytes that the files of a claim take on the node's disk\n# TYPE {NAME} gauge\n");
+    for ((namespace, claim), bytes) in sizes {
+        let _ = writeln!(out, "{NAME}{{namespace={namespace:?},persistentvolumeclaim={claim:?}}} {bytes}");
+    }
+    out
 }
 
 /// By namespace and name. Nothing at all without claims, as upstream.
@@ -77,5 +94,14 @@ mod tests {
         let line = "kubelet_volume_stats_used_bytes{namespace=\"default\",persistentvolumeclaim=\"data\"} 7\n";
         assert!(text.contains(line), "{text}");
         assert_eq!(render(&BTreeMap::new()), "");
+    }
+
+    #[test]
+    fn only_the_measured_folder_of_a_bound_claim_has_a_size() {
+        let size = coracle_volumes::sizes::Size { bytes: 7, inodes: 1, growth: 0, at: std::time::Instant::now() };
+        let retained = Measured { namespace: "a".into(), claim: "b".into(), size: Some(size), ..Measured::default() };
+        let bound = Measured { is_bound: true, ..retained.clone() };
+        assert_eq!(render_sizes(&[retained, Measured { size: None, ..bound.clone() }]), "");
+        assert!(render_sizes(&[bound]).ends_with("_used_bytes{namespace=\"a\",persistentvolumeclaim=\"b\"} 7\n"));
     }
 }

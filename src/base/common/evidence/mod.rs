@@ -10,7 +10,7 @@
 //! | --- | --- |
 //! | `table` | bounded counters, from which a machine makes its entries |
 //! | [`responses`] | what the backends of routes have responded |
-//! | [`volume`] | volumes that are nearly full |
+//! | [`volume`] | volumes that are nearly full or missing, and their sizes |
 //! | [`container`] | throttling, killed processes, and what was peculiar at a container's start |
 //! | [`connection`] | calls between pods, and connections that policies dropped or that led nowhere |
 //! | [`refusal`] | requests of service accounts that the API refused |
@@ -130,6 +130,9 @@ kinds! {
     /// Connections from outside a namespace that its policies have dropped.
     dropped_clients: connection::Connection,
     volumes: volume::FullVolume,
+    /// The volumes that their nodes have found. One that is in neither of these two lists is unknown.
+    volume_sizes: volume::NodeVolume,
+    missing_volumes: volume::NodeVolume,
     throttling: container::OfContainer<container::Throttling>,
     kills: container::OfContainer<container::Kills>,
     starts: container::OfContainer<container::Start>,

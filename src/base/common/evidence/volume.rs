@@ -1,4 +1,4 @@
-//! Volumes that are nearly full.
+//! Volumes that are nearly full, and the folders of nodes that hold the data of claims.
 
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +38,43 @@ pub enum Medium {
     #[default]
     #[serde(other)]
     Unknown,
+}
+
+/// The folder of a bound claim. A server sends a node the list of those that it should have, and the node fills in their sizes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct NodeVolume {
+    pub namespace: String,
+    pub claim: String,
+    /// The name of the PersistentVolume.
+    pub volume: String,
+    pub node: String,
+    /// Empty in the evidence of one namespace, whose users cannot read PersistentVolumes.
+    pub path: String,
+    pub is_host_path: bool,
+    /// Its first pod creates the folder, so a missing one is no fault.
+    pub is_created_on_use: bool,
+    /// The class `local-path` has created it.
+    pub is_provisioned: bool,
+    pub has_backup: bool,
+    /// The bytes that the PersistentVolume states.
+    pub capacity: u64,
+    /// What its files take on the disk. `None` until they are measured, and on a network file system.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inodes: Option<u64>,
+}
+
+impl Entry for NodeVolume {
+    fn namespace(&self) -> &str {
+        &self.namespace
+    }
+
+    /// The server also compares each entry with the list that it has sent.
+    fn observer(&self) -> Observer<'_> {
+        Observer::AnyNode
+    }
 }
 
 impl FullVolume {

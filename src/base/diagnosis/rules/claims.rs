@@ -161,7 +161,7 @@ fn pending<'a>(cluster: &Cluster<'a>, claim: &'a Claim, classes: &Classes<'a>) -
 fn resize<'a>(cluster: &Cluster<'a>, claim: &'a Claim) -> Option<Fault<'a>> {
     let is_error = |one: &&crate::model::Condition| one.kind.ends_with("ResizeError") && &*one.status == "True";
     let error = claim.status.conditions.iter().find(is_error)?;
-    (cluster.since(error.last_transition_time) > OVERDUE).then(|| {
+    (&*error.reason == "Infeasible" || cluster.since(error.last_transition_time) > OVERDUE).then(|| {
         let what = format!("cannot be resized{}", detail(&error.message));
         Fault::new(Code::ClaimResizeFailing, claim.id(), what, "make room in the storage, or request less").edit()
     })

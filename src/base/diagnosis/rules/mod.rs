@@ -16,6 +16,7 @@ mod images;
 mod jobs;
 mod limits;
 pub(crate) mod logs;
+mod missing_volumes;
 mod nodes;
 mod observed;
 mod pods;
@@ -50,6 +51,7 @@ const LISTED: usize = 8;
 pub(crate) fn apply<'a>(cluster: &Cluster<'a>) -> Faults<'a> {
     let mut faults = Faults::default();
     nodes::apply(cluster, &mut faults);
+    missing_volumes::apply(cluster, &mut faults);
     claims::apply(cluster, &mut faults);
     pods::apply(cluster, &mut faults);
     creation::apply(cluster, &mut faults);

@@ -86,6 +86,28 @@ fn a_full_claim_is_a_problem_of_its_namespace_and_explains_a_crash_only_without_
 }
 
 #[test]
+fn a_missing_volume_is_a_problem_without_a_pod_and_its_command_fits_its_backups() {
+    let mut world = World::shop();
+    for name in ["a", "b", "c", "new"] {
+        world.set(
+            Kind::PersistentVolumeClaim,
+            name,
+            json!({"spec": {"volumeName": name}, "status": {"phase": "Bound"}}),
+        );
+    }
+    let entries = [("a", "a", true), ("b", "b", true), ("c", "c", false), ("new", "earlier", true)];
+    let entries = entries.map(|(claim, volume, has_backup)| {
+        json!({"namespace": "shop", "claim": claim, "volume": volume, "isProvisioned": true, "hasBackup": has_backup})
+    });
+    let mut snapshot = world.snapshot(None);
+    snapshot.add_evidence(serde_json::from_value(json!({"missingVolumes": entries})).unwrap());
+    let report = snapshot.diagnose();
+    assert_eq!(summary(&report), ["a", "b", "c"].map(|name| format!("volume-missing PersistentVolumeClaim/{name}")));
+    assert!(report.findings[0].remedy.ends_with("coracle volume restore shop/a shop/b"), "{:?}", report.findings[0]);
+    assert!(report.findings[2].remedy.ends_with("coracle volume restore shop/c --empty"), "{:?}", report.findings[2]);
+}
+
+#[test]
 fn a_full_volume_of_the_pod_is_advice_unless_the_pod_fails() {
     for medium in ["memory", "sharedMemory"] {
         assert_eq!(found(&limited(), "volumes", json!({"medium": medium})), ["advice pod-volume-full Deployment/web"]);

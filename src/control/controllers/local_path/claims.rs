@@ -1,31 +1,30 @@
-//! Provisions and expands the volumes of claims.
+//! Provisions the volumes of claims.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
-use coracle_apimachinery::client::{Key, Object, PatchKind};
+use coracle_apimachinery::client::{Key, PatchKind};
 use coracle_apimachinery::quantity;
 use coracle_apimachinery::volume::backup_source;
 use coracle_controller_runtime::{EventType, Next, ReconcileError};
 use http::Method;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::clone::Source;
 use super::config::{Config, entry};
 use super::placement::{Site, config_data};
-use super::volume::{is_ours, refusal, requested_size, volume_for, volume_name};
+use super::volume::{refusal, requested_size, volume_for, volume_name};
+use super::withheld::is_withheld;
 use super::{NAME, Provisioner, cause, script};
 use crate::binding::{SELECTED_NODE, class_of};
 use crate::volume::PROVISIONER;
 
 /// When a refused claim is tried again, because the ConfigMap is not watched.
 const CONFIG_INTERVAL: Duration = Duration::from_secs(300);
-/// When a clone is tried again.
+/// When a clone or a withheld claim is tried again.
 const SOURCE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node's answer about a folder that it has created.
@@ -71,6 +70,14 @@ impl Provisioner {
         let class: StorageClass = class.decode()?;
         if class.provisioner != NAME || backup_source(&claim).is_some() {
             return Ok(Next::Done);
+        }
+        if is_withheld(&self.api, key, &claim).await? {
+            let message = "The cluster was restored, and the claim waits for the backups of its name";
+            if self.repeats.is_due(&object.uid, message, Instant::now()) {
+                let (kind, reason) = (EventType::Normal, "AwaitingBackup");
+                self.events.record(&PERSISTENT_VOLUME_CLAIMS, &object, kind, reason, message.to_owned());
+            }
+            return Ok(Next::After(SOURCE_INTERVAL));
         }
         let is_polled = claim.spec.as_ref().is_some_and(|it| it.data_source.is_some() || it.data_source_ref.is_some());
         let report = |kind, reason, message: String| {
@@ -211,48 +218,5 @@ impl Provisioner {
             Err(error) if !error.is_already_exists() => Err(error.into()),
             _ => Ok(Outcome::Made(made)),
         }
-    }
-
-    /// Grows a volume to what its claim requests. The API shows the new size only once the node allows it.
-    async fn expand(
-        &self,
-        object: &Object,
-        claim: &PersistentVolumeClaim,
-        volume: &str,
-    ) -> Result<Next, ReconcileError> {
-        let Some(volume_object) = self.volumes.get(&Key::new("", volume)) else { return Ok(Next::Done) };
-        let volume: PersistentVolume = volume_object.decode()?;
-        if object.phase() != "Bound" || !is_ours(&volume) {
-            return Ok(Next::Done);
-        }
-        let Some(wanted) = requested_size(claim) else { return Ok(Next::Done) };
-        let smaller = |capacity: Option<&BTreeMap<String, Quantity>>| {
-            capacity
-                .and_then(|capacity| capacity.get("storage"))
-                .is_none_or(|size| quantity::value(size) < quantity::value(wanted))
-        };
-        if smaller(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref())) {
-            let (node, place) = self.locate(&volume)?;
-            let target = place.target(&format!("bytes={}&expand=true", quantity::value(wanted)));
-            self.request(Method::POST, &node, &target).await.inspect_err(|error| {
-                let message = cause(error);
-                self.events.record(
-                    &PERSISTENT_VOLUME_CLAIMS,
-                    object,
-                    EventType::Warning,
-                    "VolumeResizeFailed",
-                    message,
-                );
-            })?;
-            let patch = json!({"spec": {"capacity": {"storage": wanted}}});
-            self.api.patch(&PERSISTENT_VOLUMES, &volume_object.key, "", PatchKind::Merge, &patch).await?;
-        }
-        if smaller(claim.status.as_ref().and_then(|status| status.capacity.as_ref())) {
-            let patch = json!({"status": {"capacity": {"storage": wanted}}});
-            self.api.patch(&PERSISTENT_VOLUME_CLAIMS, &object.key, "status", PatchKind::Merge, &patch).await?;
-            let message = "Resize volume succeeded".to_owned();
-            self.events.record(&PERSISTENT_VOLUME_CLAIMS, object, EventType::Normal, "VolumeResizeSuccessful", message);
-        }
-        Ok(Next::Done)
     }
 }

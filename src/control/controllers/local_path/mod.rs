@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | the scheduler has chosen a node for a claim | the node makes the folder, then the volume is created, for this claim |
 //! | a claim is gone and its volume's policy is Delete | the node sets the folder aside for a day or removes it, then the volume is deleted |
-//! | a bound claim requests more | the node raises the folder's quota, if it has one; then volume and claim show the new size |
+//! | a bound claim requests more | the node checks its disk and raises the folder's quota, if it has one; then volume and claim show the new size |
 //!
 //! Nodes are reached through `nodes/proxy`, over the link that serves `kubectl logs`: a node needs no rights for volumes that no
 //! pod of its own uses, nobody watches for what seldom happens, and a failure is known here, where it becomes an event and is
@@ -13,8 +13,10 @@
 //!
 //! | module | what it holds |
 //! | --- | --- |
-//! | `claims` | provisioning and expansion |
+//! | `claims` | provisioning |
+//! | `expansion` | claims that request more |
 //! | `clone`, `repeats` | claims that begin as a copy of another, and their events |
+//! | `withheld` | claims that wait for a backup after a restore of the cluster |
 //! | `reclaim` | deletion |
 //! | `keeping` | whether the node keeps the data of a deleted volume |
 //! | `volume` | the PersistentVolume of a claim |
@@ -25,6 +27,7 @@
 mod claims;
 mod clone;
 mod config;
+mod expansion;
 mod keeping;
 mod overlap;
 mod placement;
@@ -32,6 +35,7 @@ mod reclaim;
 mod repeats;
 mod script;
 mod volume;
+mod withheld;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,6 +61,7 @@ use self::overlap::Overlap;
 pub use self::placement::{Site, adoption, relocation};
 pub use self::volume::{is_ours, requested_size, volume_name};
 use self::volume::{is_shared, location};
+pub use self::withheld::{UNCLAIMED, WITHHELD, may_be_withheld};
 pub use crate::binding::{SELECTED_NODE, class_of};
 
 /// The name that storage classes refer to.

@@ -3,6 +3,7 @@
 //! A machine that fails to respond is reported as missing, so that its silence does not pass for the absence of faults.
 
 mod responses;
+mod volumes;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use coracle_apimachinery::kubernetes::BUILD_SUFFIX;
 use coracle_apimachinery::{metered, scan};
 use coracle_common::endpoint::{CallError, Endpoint};
+use coracle_common::evidence::volume::NodeVolume;
 use coracle_common::evidence::{Collected, Evidence, MACHINE_BYTES, Missing, Observer};
 use coracle_common::routes;
 use coracle_storage::objects::Objects;
@@ -19,6 +21,8 @@ use futures::future::BoxFuture;
 
 pub use responses::Responses;
 use responses::{Machine, Request, Response};
+use volumes::Expected;
+pub use volumes::VolumeList;
 
 use crate::Server;
 use crate::network::Probes;
@@ -28,6 +32,9 @@ const TENANT_CAUSE: &str = "it is unavailable, and an administrator's `coracle s
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const OF_NODE: Endpoint<(), Evidence> =
     Endpoint::new(routes::NODE_EVIDENCE).within(REQUEST_TIMEOUT).limit(MACHINE_BYTES);
+/// A node of the previous release ignores the list, so its volumes are unknown.
+const OF_NODE_AND_VOLUMES: Endpoint<Vec<NodeVolume>, Evidence> =
+    Endpoint::new(routes::NODE_EVIDENCE).method("POST").within(REQUEST_TIMEOUT).limit(MACHINE_BYTES);
 /// What another server has observed.
 pub const OF_SERVER: Endpoint<(), Evidence> =
     Endpoint::new(routes::PEER_EVIDENCE).within(REQUEST_TIMEOUT).limit(MACHINE_BYTES);
@@ -36,7 +43,7 @@ pub const OF_SERVER: Endpoint<(), Evidence> =
 pub type ServerRequest = Arc<dyn Fn(u64) -> BoxFuture<'static, Result<Evidence, CallError>> + Send + Sync>;
 
 /// Requests the evidence that is outdated, and waits a short time for it.
-pub async fn refresh(server: &Server, of_server: ServerRequest, probes: Probes) {
+pub async fn refresh(server: &Server, of_server: ServerRequest, volumes: VolumeList, probes: Probes) {
     let servers = server.node.members().into_iter().map(|member| Machine::Server(member.name, member.id));
     let mut nodes = BTreeSet::from_iter(server.links.names());
     if !server.is_witness {
@@ -45,8 +52,9 @@ pub async fn refresh(server: &Server, of_server: ServerRequest, probes: Probes) 
     }
     let nodes = nodes.into_iter().map(Machine::Node);
     let shared = Arc::new(server.clone());
+    let expected = Arc::new(Expected::new(volumes));
     let request: Request = Arc::new(move |machine| match machine {
-        Machine::Node(name) => of_node(shared.clone(), name).boxed(),
+        Machine::Node(name) => of_node(shared.clone(), expected.clone(), name).boxed(),
         Machine::Server(_, id) => of_server(id).map(|received| response(received, false)).boxed(),
     });
     server.evidence.refresh(servers.chain(nodes).collect(), request, probes).await;
@@ -71,6 +79,9 @@ pub fn current(server: &Server, namespace: Option<&str>) -> Evidence {
     for json in server.evidence.current().iter().filter(|json| json.contains(&quoted)) {
         let mut evidence: Evidence = serde_json::from_str(json).unwrap_or_default();
         evidence.restrict(namespace);
+        if namespace.is_some() {
+            evidence.volume_sizes.iter_mut().chain(&mut evidence.missing_volumes).for_each(|it| it.path.clear());
+        }
         collected.add(evidence);
     }
     let mut missing = server.evidence.missing();
@@ -95,8 +106,13 @@ fn for_tenant(objects: &Objects, namespace: &str, missing: Vec<Missing>) -> Vec<
     read.map(|read| read.with(shown).skip_unreadable()).unwrap_or_default()
 }
 
-async fn of_node(server: Arc<Server>, name: String) -> Response {
-    let received = OF_NODE.send(server.links.to(&name)).await;
+async fn of_node(server: Arc<Server>, expected: Arc<Expected>, name: String) -> Response {
+    let expected = expected.of(&name).await;
+    let endpoint = expected.as_ref().map_or(OF_NODE, |volumes| OF_NODE_AND_VOLUMES.with(volumes));
+    let mut received = endpoint.send(server.links.to(&name)).await;
+    if let Ok(evidence) = &mut received {
+        volumes::verify(evidence, expected.unwrap_or_default());
+    }
     let checked = move || verified(&server.objects(), &name, received);
     let failed = |error| response(Err(std::io::Error::other(error).into()), false);
     coracle_tasks::spawn_blocking(checked).await.unwrap_or_else(failed)

@@ -12,7 +12,6 @@ use coracle_diagnosis::{Report, Unchecked};
 use coracle_status::checks::{
     Checks, defer_to_dispute, merge_dead_machines, of_certificate, of_charts, of_rotation, on_node, store_unreadable,
 };
-use coracle_status::disk::{of_space, space};
 use coracle_status::network::{self, Network, Probes};
 use coracle_status::{clocks, member_health, objects};
 use coracle_upgrade::plan::Stored;
@@ -73,6 +72,9 @@ pub(crate) async fn run(admin: &Admin, probes: Probes) -> Checks {
     servers.extend(clocks::of_authority(cluster.keyring.keys.current().server_ca.not_before()));
     servers.extend(checks.rotation.iter().flat_map(|rotation| of_rotation(rotation, clock::timestamp())));
     servers.extend(checks.offsite.iter().flat_map(|view| view.problems.clone()));
+    if !checks.offsite.is_empty() {
+        servers.extend(super::backup_check::problem(cluster));
+    }
     servers.extend(unreadable);
     servers.extend(checks.upgrade.iter().flat_map(PlanView::problems));
 
@@ -127,8 +129,7 @@ pub(crate) async fn of_machine(admin: &Admin) -> Vec<Finding> {
     }
     let shared = admin.clone();
     let of_files = coracle_tasks::spawn_blocking(move || {
-        let expiring = certificates::list(&shared).into_iter().filter_map(of_certificate);
-        of_space(space(&shared.settings.data_dir).0).into_iter().chain(expiring).collect::<Vec<_>>()
+        certificates::list(&shared).into_iter().filter_map(of_certificate).collect::<Vec<_>>()
     });
     all.extend(of_files.await.unwrap_or_default());
     all.into_iter().map(|finding| on_node(finding, &admin.settings.node.name)).collect()

@@ -83,8 +83,8 @@ export class Recent {
     const { usedKib = 0, capacityKib = 0 } = seriesOf(this.measured, kind, metadata).at(-1) ?? {};
     if (!capacityKib) return UNKNOWN;
     const value = Math.round((100 * usedKib) / capacityKib);
-    // A claim that shares its node's disk has the figures of that disk, not of the size that it requested.
-    const text = kind === "Node" ? `${value}%` : `${value}% of ${bytes(1024 * capacityKib)}`;
+    // Without a quota, a claim can hold more than its capacity.
+    const text = kind === "Node" ? `${value}%` : `${bytes(1024 * usedKib)} of ${bytes(1024 * capacityKib)}`;
     return { value, text, tone: fillTone(value) === "good" ? undefined : fillTone(value) };
   }
 
@@ -109,7 +109,7 @@ export class Recent {
 
 /** The further columns of lists. @type {{list: string, name: string, width?: number, read: (recent: Recent, row: Metadata) => Reading}[]} */
 const COLUMNS = [
-  { list: "persistentvolumeclaims", name: "Used", width: 13, read: (recent, row) => recent.fill("PersistentVolumeClaim", row) },
+  { list: "persistentvolumeclaims", name: "Used", width: 17, read: (recent, row) => recent.fill("PersistentVolumeClaim", row) },
   { list: "nodes", name: "Disk", read: (recent, row) => recent.fill("Node", row) },
   { list: "services", name: "Errors", read: (recent, row) => recent.errorRate(row) },
   { list: "services", name: "Requests", read: (recent, row) => recent.requests(row) },
