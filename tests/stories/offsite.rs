@@ -1,6 +1,6 @@
-//! Snapshots in S3, against MinIO and SeaweedFS on a machine of the test's own network. `tests/run` installs them.
+//! Recovery points in a folder and in S3, against MinIO and SeaweedFS on a machine of the test's own network. `tests/run` installs them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -301,8 +301,8 @@ fn scheduled_copies_are_pruned_and_every_server_reports_their_age_and_failures()
         if is_pruned && copies.len() == 3 { Ok(()) } else { Err(format!("{copies:?}")) }
     });
     assert_eventually!(60, "the table shows the other server's copy", {
-        let text = containing(status(&cluster.hosts[second], "table"), "last off-site copy: ")?;
-        containing(text, "without the cluster key")
+        containing(status(&cluster.hosts[second], "table"), "Backup   restorable to ")?;
+        containing(status(&cluster.hosts[second], "json"), "sealed with the server token")
     });
 
     let cluster_id = &view["lastGood"]["path"].as_str().unwrap().rsplit('.').nth(1).unwrap()[..8];
@@ -505,4 +505,60 @@ fn a_secret_configures_s3_and_another_clusters_snapshot_is_refused() {
     wait_for_secrets(&cluster, &["own"]);
     cluster.hosts[0].coracle(&["snapshot", "restore", without_secrets.split(' ').next().unwrap()]).unwrap();
     wait_for_secrets(&cluster, &[]);
+}
+
+/// The number and size of the files below a folder whose paths match a pattern of `find`.
+fn files_in(folder: &Path, pattern: &str) -> (usize, u64) {
+    let sizes = run(Command::new("find").arg(folder).args(["-type", "f", "-path", pattern, "-printf", "%s\n"]));
+    let sizes = String::from_utf8(sizes.stdout).unwrap();
+    (sizes.lines().count(), sizes.lines().map(|size| size.parse::<u64>().unwrap()).sum())
+}
+
+#[test]
+fn a_folder_has_the_pushed_images_and_opens_with_the_token_or_the_cluster_key() {
+    let mut cluster = Cluster::empty();
+    let [_, fresh] = [(); 2].map(|()| cluster.add(Role::Server, &[]));
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let flags = [format!("--backup-to={}", path("nas")), format!("--snapshot-dir={}", path("snapshots"))];
+    start(&mut cluster, 0, flags.clone());
+    let (data_dir, new_dir) = (cluster.hosts[0].data_dir(), cluster.hosts[fresh].data_dir());
+    cluster.hosts[0].coracle(&["images", "push", &crate::pushed_pods::archive(dir.path(), "1")]).unwrap();
+    let pushed = files_in(&data_dir, "*/server/images/*/blobs/*");
+    assert_refused(cluster.hosts[0].coracle(&["snapshot", "save"]), "nas does not exist");
+    std::fs::create_dir(path("nas")).unwrap();
+    let printed = cluster.hosts[0].coracle(&["snapshot", "save"]).unwrap();
+    assert!(printed.contains("you need only the server token"), "{printed}");
+    let [plain, sealed] = [0, 1].map(|line| printed.lines().nth(line).unwrap().split(' ').next().unwrap());
+    std::fs::copy(data_dir.join("server/token"), path("token")).unwrap();
+    std::fs::copy(data_dir.join("server/cluster.key"), path("key")).unwrap();
+
+    let short = std::fs::read_to_string(path("token")).unwrap().rsplit(':').next().unwrap().to_owned();
+    std::fs::write(path("short"), short).unwrap();
+    assert_refused(restore_with(&cluster.hosts[fresh], &path("nas"), &[]), "its server token");
+    for (source, flag, file) in [
+        (path("nas").as_str(), "--passphrase-file", "token"),
+        (sealed, "--passphrase-file", "short"),
+        (sealed, "--cluster-key", "key"),
+        (plain, "--cluster-key", "key"),
+    ] {
+        restore_with(&cluster.hosts[fresh], source, &[flag.to_owned(), path(file), "--force".to_owned()]).unwrap();
+        assert_eq!(files_in(&new_dir, "*/server/images/*/blobs/*"), pushed, "{source} {file}");
+        std::fs::remove_dir_all(&new_dir).unwrap();
+    }
+
+    // The server has lost its images, and its tokens and keys are no longer those of the copy.
+    cluster.hosts[0].stop();
+    std::fs::remove_dir_all(data_dir.join("server/images")).unwrap();
+    start(&mut cluster, 0, flags[..1].to_vec());
+    assert_eventually!(60, "the images are fetched from the destination", {
+        let found = files_in(&data_dir, "*/server/images/*/blobs/*");
+        if found == pushed { Ok(()) } else { Err(format!("{found:?}")) }
+    });
+    cluster.hosts[0].coracle(&["certificate", "rotate-ca", "--now"]).unwrap();
+    cluster.hosts[0].coracle(&["snapshot", "verify", sealed]).unwrap();
+
+    let before = files_in(path("nas").as_ref(), "*/files/*").1;
+    cluster.hosts[0].coracle(&["images", "purge", "app:1", "--yes"]).unwrap();
+    assert!(files_in(path("nas").as_ref(), "*/files/*").1 <= before - pushed.1);
 }

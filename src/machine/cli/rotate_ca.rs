@@ -136,7 +136,7 @@ fn finish(data_dir: &Path, view: &RotationView, left: &[&str]) -> anyhow::Result
         server.join("agent-token").display()
     ));
     print_line(
-        "Restoring an earlier snapshot on a new machine requires the old cluster.key, unless it is sealed with a passphrase; `coracle snapshot save` creates a new snapshot.",
+        "Restoring an earlier snapshot on a new machine requires the old cluster.key, unless it is sealed; `coracle snapshot save` creates a new snapshot. Backups without a passphrase are sealed with the server token: keep the new one, and the old one for earlier backups.",
     );
     Ok(())
 }

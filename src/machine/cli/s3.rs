@@ -2,6 +2,7 @@
 
 use clap::CommandFactory;
 use coracle_backup::offsite::Offsite;
+use coracle_backup::offsite::destination::Destination;
 use coracle_backup::offsite::options::Options;
 
 use super::args::Cli;
@@ -21,7 +22,10 @@ pub fn without_server(instance: &Instance, flags: Options) -> anyhow::Result<Off
         let flag = cli.find_subcommand("server").and_then(|server| find_flag(server, name));
         Ok(flag.map(|flag| lookup.setting(flag)).transpose()?.flatten().map(|value| value.text))
     };
-    let configured = s3::configured(setting, |name| lookup.of_service(name))?;
+    let mut configured = s3::configured(setting, |name| lookup.of_service(name))?;
+    if let Some(destination) = setting("backup-to")?.and_then(|text| Destination::parse(&text).ok()) {
+        configured = configured.at(destination);
+    }
     let resolv_conf = setting("resolv-conf")?.unwrap_or_else(|| "/etc/resolv.conf".to_owned());
     Ok(Offsite::without_server(configured, flags, resolv_conf.into()))
 }

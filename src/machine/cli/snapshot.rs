@@ -10,9 +10,10 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use coracle_auth::pki::CLUSTER_KEY;
+use coracle_backup::offsite::contents::Contents;
 use coracle_backup::offsite::options::{Key, Options};
-use coracle_backup::snapshots;
-use coracle_backup::{offsite, stopped};
+use coracle_backup::offsite::{Offsite, Uploaded};
+use coracle_backup::{snapshots, stopped};
 use coracle_common::status::snapshots::Snapshot;
 use coracle_node::lock::DataDirLock;
 use coracle_server::admin::offsite::{OffsiteRequest, Operation};
@@ -41,7 +42,7 @@ pub struct SnapshotArgs {
 /// What to do with snapshots.
 #[derive(Debug, Subcommand)]
 pub enum SnapshotCommand {
-    /// Save a snapshot now, and upload it if S3 is enabled
+    /// Save a snapshot now, and upload it if the server has a destination
     Save {
         /// Name prefix of the snapshot file
         #[arg(long, value_name = "NAME")]
@@ -134,9 +135,7 @@ impl Invocation {
     }
 
     fn offsite<T: DeserializeOwned>(&self, operation: Operation) -> anyhow::Result<T> {
-        let request = OffsiteRequest { flags: self.flags.clone(), operation };
-        let client = Client::open(&self.instance)?.without_timeout();
-        client.invoke(coracle_server::admin::offsite::endpoint().with(&request))?.map_err(anyhow::Error::msg)
+        request(&self.instance, self.flags.clone(), operation)
     }
 
     /// Only a server knows which copies are its own, so only it changes the bucket.
@@ -157,9 +156,7 @@ impl Invocation {
         if matches!(operation, Operation::Restore(_) | Operation::RestoreOnce(_)) {
             return self.offsite(operation);
         }
-        // An upload that a running server misses must fail the command.
-        let has_server = if matches!(operation, Operation::Upload(_)) { self.is_running() } else { self.responds() };
-        if !has_server {
+        if !self.responds() {
             return self.remote_without_server(&operation);
         }
         self.offsite(operation)
@@ -185,29 +182,49 @@ impl Invocation {
             )?
         };
         print_line(format_args!("{}  {}", saved.path.display(), size(saved.size)));
-        let copies = self.remote(Operation::Upload(saved.path)).context("the snapshot is saved, but not uploaded")?;
-        if copies.is_empty() && self.flags.passphrase_file.is_some() {
-            bail!("--passphrase-file: the snapshot is saved without it; only copies in S3 are sealed, so add --s3");
+        let mut copies = self.upload(&saved).context("the snapshot is saved, but not uploaded")?;
+        for Uploaded { copy, omitted, .. } in copies.iter().filter(|it| !it.omitted.is_empty()) {
+            terminal::print_error(format_args!("{} lacks:{}", copy.path.display(), terminal::lines(omitted)));
         }
-        for copy in &copies {
-            print_line(format_args!("{}  {}", copy.path.display(), size(copy.size)));
-        }
-        if copies.iter().any(|copy| offsite::is_sealed_name(&copy.path)) {
-            print_line("To restore the copy in S3 you need only the passphrase: keep it outside the cluster.");
-        } else {
+        copies.retain(|it| it.copy.path != saved.path);
+        let data_dir = &self.instance.data_dir;
+        let Some(Uploaded { copy, is_sealed_with_token, .. }) = copies.pop() else {
+            if self.flags.passphrase_file.is_some() {
+                bail!(
+                    "--passphrase-file: the snapshot is saved without it; only uploaded copies are sealed, so add --s3"
+                );
+            }
             print_line(format_args!(
                 "To restore it on a fresh machine you also need {}: keep a copy separately from the snapshot.",
-                self.instance.data_dir.join(CLUSTER_KEY).display()
+                data_dir.join(CLUSTER_KEY).display()
             ));
-        }
-        let images = self.instance.data_dir.join(coracle_registry::FOLDER);
-        if images.exists() {
-            print_line(format_args!(
-                "Snapshots do not contain the files of pushed images: copy {} too, or push the images again after a restore on a fresh machine.",
-                images.display()
-            ));
-        }
+            if data_dir.join(coracle_registry::FOLDER).exists() {
+                print_line(if saved.path.starts_with(data_dir) {
+                    "This snapshot does not contain the files of pushed images: set backup-to, or use --dir with another disk."
+                } else {
+                    "The pushed images are in the folders `files` and `points` beside it: keep them together."
+                });
+            }
+            return Ok(());
+        };
+        print_line(format_args!("{}  {}", copy.path.display(), size(copy.size)));
+        let token = format!("the server token, {}", data_dir.join("server/token").display());
+        let secret = if is_sealed_with_token { &token } else { "the passphrase" };
+        print_line(format_args!("To restore that copy you need only {secret}: keep it outside the cluster."));
         Ok(())
+    }
+
+    /// An upload that a running server misses must fail the command.
+    fn upload(&self, saved: &Snapshot) -> anyhow::Result<Vec<Uploaded>> {
+        let operation = Operation::Upload(saved.path.clone());
+        if self.is_running() {
+            return self.offsite(operation);
+        }
+        let contents = Contents { data_dir: self.instance.data_dir.clone(), ..Contents::default() };
+        let offsite = Offsite::without_server(Options::default(), Options::default(), PathBuf::new());
+        let omitted = runtime()?.block_on(offsite.with_contents(contents).copy_images(&saved.path));
+        self.remote_without_server(&operation)?;
+        Ok(vec![Uploaded { copy: saved.clone(), omitted, is_sealed_with_token: false, totals: Default::default() }])
     }
 
     fn list(&self, output: Output) -> anyhow::Result<()> {
@@ -298,6 +315,16 @@ impl Invocation {
         }
         Ok(())
     }
+}
+
+/// Has the running server perform an operation, however long that takes.
+pub(super) fn request<T: DeserializeOwned>(
+    instance: &Instance,
+    flags: Options,
+    operation: Operation,
+) -> anyhow::Result<T> {
+    let endpoint = coracle_server::admin::offsite::endpoint().with(&OffsiteRequest { flags, operation });
+    Client::open(instance)?.without_timeout().invoke(endpoint)?.map_err(anyhow::Error::msg)
 }
 
 /// Whether all are local files whose order by date is also that by revision, which the retention follows.

@@ -62,6 +62,7 @@ fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
     super::other_instances::check(&checked).map_err(|error| configuration.locate(&error))?;
     if let Checked::Server(settings) = &mut checked {
         settings.shown_flags = configuration.shown_flags();
+        settings.snapshots.recorded = configuration.recorded();
     }
     match &mut checked {
         Checked::Server(all) if !all.agent => {}

@@ -14,6 +14,7 @@
 //! | [`of_k3s`] | the settings of a k3s that is migrated |
 //! | `secrecy` | which settings are secret |
 //! | [`exposure`] | keeps secret settings from the machine's other users |
+//! | `recorded` | the settings for a recovery point |
 //! | `listing` | the settings with their sources, without secrets |
 
 pub mod doubts;
@@ -24,6 +25,7 @@ pub mod k3s;
 mod listing;
 pub mod named_files;
 pub mod of_k3s;
+mod recorded;
 pub(crate) mod secrecy;
 pub mod sources;
 mod translate;
@@ -212,7 +214,12 @@ impl Configuration {
         {
             translation.note(&value, Class::Moot, "this node has joined without an ID and keeps its name");
         }
-        if translation.flags.get(s3::PREFIX).and_then(|values| values.last()).is_none_or(|on| on.text != "true") {
+        let text =
+            |name: &str| translation.flags.get(name).and_then(|values| values.last()).map(|value| value.text.trim());
+        let uses_s3 = text(s3::PREFIX) == Some("true")
+            || text("backup-to").is_some_and(|place| place.starts_with("s3://"))
+            || text("volume-backup").is_some_and(|place| place.eq_ignore_ascii_case("s3") || place == "true");
+        if !uses_s3 {
             let unused = translation.flags.iter().filter(|(name, _)| name.starts_with(&format!("{}-", s3::PREFIX)));
             for value in unused.filter_map(|(_, values)| values.last().cloned()).collect::<Vec<_>>() {
                 translation.note(&value, Class::Moot, "without snapshot-s3, only `coracle snapshot --s3` uses it");

@@ -11,11 +11,13 @@
 //! | [`retention`] | which of them are deleted |
 //! | [`metrics`] | their age |
 //! | [`stopped`] | saving and pruning them while the server does not run |
-//! | [`offsite`] | their copies in S3: sealing, uploading, and fetching one for a restore |
+//! | [`offsite`] | recovery points in a bucket or a folder: taking, pruning and opening them |
+//! | [`proof`] | the record of their weekly check |
 #![forbid(unsafe_code)]
 
 pub mod metrics;
 pub mod offsite;
+pub mod proof;
 pub mod retention;
 mod schedule;
 mod server;

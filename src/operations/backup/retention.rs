@@ -148,8 +148,8 @@ pub fn prune_files(
     if let Some(at) = all.iter().position(|snapshot| Some(snapshot.path.as_path()) == newest) {
         all[at..].rotate_left(1);
     }
-    if let (Ok(disk), Some(last)) = (nix::sys::statvfs::statvfs(dir), all.last()) {
-        let free = disk.blocks_available() * coracle_common::files::block_size(&disk);
+    if let (Ok(disk), Some(last)) = (coracle_common::room::measure(dir), all.last()) {
+        let free = disk.available.bytes;
         policy.is_paused &= free / MIN_FREE_SNAPSHOTS >= last.size;
     }
     let range = expired(all.len(), policy, &|at| coracle_raft::check_snapshot(&all[at].path).is_ok());

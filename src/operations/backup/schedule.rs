@@ -51,7 +51,10 @@ pub(crate) async fn run(task: &Task, written: &watch::Sender<Option<PathBuf>>) {
         }
         if file.is_some() || !is_retry {
             last = Timestamp::now();
-            written.send_replace(file);
+            written.send_replace(file.clone());
+        }
+        if let Some(file) = file {
+            copy_images(task, &file).await;
         }
         let mut is_paused = retry_at.is_none() && !clock::is_trusted();
         is_retry = loop {
@@ -114,6 +117,15 @@ async fn take(task: &Task) -> Option<PathBuf> {
     tracing::info!(path = %snapshot.path.display(), bytes = snapshot.size, "snapshot written");
     report(task, None);
     Some(snapshot.path)
+}
+
+async fn copy_images(task: &Task, snapshot: &std::path::Path) {
+    let omitted = task.offsite.copy_images(snapshot).await;
+    let finding = (!omitted.is_empty()).then(|| {
+        let what = format!("{} lacks {}", task.settings.dir.display(), omitted.join("; "));
+        Finding::new(what, "correct the cause; the next scheduled snapshot copies them")
+    });
+    task.findings.set(Code::OffsiteIncomplete, finding);
 }
 
 async fn prune(Task { server, settings, findings, .. }: &Task, newest: Option<PathBuf>) {

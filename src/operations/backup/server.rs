@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_auth::pki::{ClusterKey, PkiError, record};
+use coracle_auth::pki::{ClusterKey, ClusterKeys, PkiError, record};
 use coracle_raft::Node;
 use coracle_storage::objects::Objects;
 use serde::Deserialize;
@@ -58,14 +58,17 @@ impl Server {
         }
     }
 
+    pub(crate) fn keys(&self) -> Result<ClusterKeys, PkiError> {
+        record::load(self.node.store(), &self.cluster_key)?.ok_or(PkiError::BadAuthority)
+    }
+
     /// An object in `kube-system`, decrypted.
     pub(crate) fn system_object(&self, plural: &str, name: &str) -> anyhow::Result<Option<Value>> {
         let store = self.node.store();
         let Some(row) = Objects::new(store.clone()).row("", plural, "kube-system", name)? else {
             return Ok(None);
         };
-        let keys = record::load(store, &self.cluster_key)?.ok_or(PkiError::BadAuthority)?;
-        let plain = keys.data.decrypt(&row.key, &row.value).map_err(anyhow::Error::msg)?;
+        let plain = self.keys()?.data.decrypt(&row.key, &row.value).map_err(anyhow::Error::msg)?;
         Ok(Some(serde_json::from_slice(&plain)?))
     }
 }

@@ -37,6 +37,8 @@ pub struct Settings {
     pub dir: PathBuf,
     /// Where copies go.
     pub s3: offsite::options::Options,
+    /// The server's settings, which go there too.
+    pub recorded: offsite::index::ServerSettings,
 }
 
 /// The inputs of [`run`].
@@ -46,10 +48,8 @@ pub struct Task {
     pub server: Server,
     /// The schedule and the destinations.
     pub settings: Settings,
-    /// Holds the temporary snapshot of a retried upload.
-    pub data_dir: PathBuf,
-    /// The resolver file for the name of the S3 endpoint.
-    pub resolv_conf: PathBuf,
+    /// Takes the recovery points.
+    pub offsite: offsite::Offsite,
     /// Where a failed snapshot is reported.
     pub findings: Findings,
 }
@@ -76,9 +76,10 @@ pub(crate) async fn write(server: &Server, dir: &Path, prefix: &str) -> anyhow::
     // In a task, so that a cancelled request holds the lock until its file is closed.
     let written = coracle_tasks::spawn(async move {
         let (_writing, created, store) = (writing, dir.clone(), node.store().clone());
-        coracle_tasks::spawn_blocking(move || prepare(&created, store.size()?)).await??;
+        let size = coracle_tasks::spawn_blocking(move || prepare(&created, store.size()?)).await??;
         // The next snapshot overwrites what a crash leaves under this name.
         let unfinished = dir.join(format!(".unfinished-{:016x}", node.id()));
+        let _grant = coracle_common::room::grant(&unfinished, size).await?;
         let saved = node.save_snapshot(&unfinished).await;
         let named = coracle_tasks::spawn_blocking(move || {
             let path = free(&dir, &series, Timestamp::now().as_second());
@@ -92,15 +93,15 @@ pub(crate) async fn write(server: &Server, dir: &Path, prefix: &str) -> anyhow::
     written.await?
 }
 
-/// Creates the directory and checks its free space. The store is not compressed, so an earlier snapshot is the better estimate.
-fn prepare(dir: &Path, store_size: u64) -> anyhow::Result<()> {
+/// Creates the directory and estimates the size. The store is not compressed, so an earlier snapshot is the better estimate.
+fn prepare(dir: &Path, store_size: u64) -> anyhow::Result<u64> {
     make_dir(dir)?;
     let size = list(dir).unwrap_or_default().pop().map_or(store_size, |last| last.size.min(store_size));
-    Ok(coracle_common::room::check(dir, size.max(1))?)
+    Ok(size.max(1))
 }
 
 /// The new name must be durable before retention deletes older files. Some network file systems cannot sync a directory.
-fn rename_durably(from: &Path, to: &Path, dir: &Path) -> std::io::Result<()> {
+pub(crate) fn rename_durably(from: &Path, to: &Path, dir: &Path) -> std::io::Result<()> {
     use std::io::ErrorKind::{InvalidInput, Unsupported};
     std::fs::rename(from, to)?;
     match std::fs::File::open(dir)?.sync_all() {

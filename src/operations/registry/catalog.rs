@@ -22,9 +22,9 @@ use crate::tombstones::Tombstone;
 
 /// The prefix of the head keys. Only namespaces with records have one.
 pub const HEADS: &str = "/coracle/images/heads/";
-const RECORDS: &str = "/coracle/images/records/";
+pub const RECORDS: &str = "/coracle/images/records/";
 /// It is followed by `REPOSITORY/HEX`. Releases without tombstones skip such a key, since it has neither `@` nor `:`.
-const TOMBSTONES: &str = "_removed/";
+pub const TOMBSTONES: &str = "_removed/";
 /// The manifests of one namespace, and also its tags.
 const MAX_RECORDS: usize = 2000;
 /// The bytes of one namespace's records.

@@ -216,7 +216,10 @@ impl Registry {
         if self.claim(space, digest).await?.is_some() {
             return Ok(());
         }
-        let (server, size) = self.locate(space, digest).await?;
+        let (server, size) = match self.locate(space, digest).await {
+            Ok(found) => found,
+            Err(error) => return self.fetch_from_backup(space, digest, error).boxed().await,
+        };
         // No client can name this file.
         let name = format!("copy-{}", digest.hex());
         self.create_partial(space, &name).await?;
@@ -232,5 +235,25 @@ impl Registry {
             partial = self.receive(partial, response.into_body(), Limits::Disk).await?;
         }
         self.finish(partial, digest).await
+    }
+
+    /// Only a file that a record lists may come from there, since a client could name that of a removed image.
+    async fn fetch_from_backup(self: &Arc<Self>, space: &Space, digest: &Digest, unavailable: Error) -> Result<()> {
+        let wanted = digest.clone();
+        let size = self.inspect(space, move |_, _, catalog| Ok(catalog.files().get(&wanted).copied())).await?;
+        let Some(size) = size else { return Err(unavailable) };
+        let unreadable =
+            |error| Error::UnreachableBlob { digest: digest.clone(), cause: format!("the backup: {error}") };
+        let body = self.host.backed_up(&crate::inventory::file_name(space, digest), size).await.map_err(unreadable)?;
+        let Some(body) = body else { return Err(unavailable) };
+        // It starts anew, because the backup is read from its beginning.
+        let name = format!("backup-{}", digest.hex());
+        if self.create_partial(space, &name).await? > 0 {
+            self.cancel(self.open_partial(space, &name, Some(size)).await?).await?;
+            self.create_partial(space, &name).await?;
+        }
+        self.check_fit(space, Usage { bytes: size, files: 0 }, Limits::Disk).await?;
+        let partial = self.open_partial(space, &name, Some(size)).await?;
+        self.finish(self.receive(partial, body, Limits::Disk).await?, digest).await
     }
 }

@@ -24,7 +24,7 @@ pub enum Folder {
 impl Folder {
     pub const ALL: [Self; 3] = [Self::Blobs, Self::Partial, Self::Trash];
 
-    fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Blobs => "blobs",
             Self::Partial => "partial",
@@ -159,11 +159,14 @@ impl Files {
             return Ok(());
         }
         file.set_modified(SystemTime::now())?;
+        // A restore brings back only the finished files.
+        fs::create_dir_all(self.folder(space, Folder::Trash))?;
         fs::rename(path, self.path(space, Folder::Trash, name))
     }
 
     /// Moves a damaged file to the trash, under a name that no lookup finds.
     pub fn set_aside(&self, space: &Space, digest: &Digest) -> io::Result<()> {
+        fs::create_dir_all(self.folder(space, Folder::Trash))?;
         let target = self.path(space, Folder::Trash, &format!("damaged-{}", digest.hex()));
         optional(fs::rename(self.path(space, Folder::Blobs, digest.hex()), target)).map(drop)
     }

@@ -36,4 +36,14 @@ pub trait Host: Send + Sync {
 
     /// Makes the nodes delete their copies of removed images, and returns what stays of this namespace's.
     fn remove_copies<'a>(&'a self, namespace: &'a str, is_purge: bool) -> BoxFuture<'a, Result<Copies, Status>>;
+
+    /// The content of a file of an [`Inventory`](crate::Inventory), if a backup has it.
+    fn backed_up<'a>(&'a self, _name: &'a str, _size: u64) -> BoxFuture<'a, io::Result<Option<Body>>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    /// Erases the files of purged images from this server's backups.
+    fn erase_backups(&self) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
 }

@@ -61,6 +61,7 @@ pub async fn run(settings: &Settings) -> anyhow::Result<()> {
     if let Some(file) = &settings.restore_path {
         let (configured, resolv_conf) = (settings.snapshots.s3.clone(), settings.node.resolv_conf.clone());
         let offsite = Offsite::without_server(configured, Default::default(), resolv_conf);
+        let offsite = settings.token.iter().fold(offsite, Offsite::with_secret);
         let source = file.to_string_lossy();
         let report = restore_from(&settings.data_dir, Some(&offsite), &source, RestoreOptions::default()).await?;
         println!("{report}\nStart the server as usual, without --cluster-reset.");
@@ -145,9 +146,19 @@ pub async fn restore_from(
     options: RestoreOptions,
 ) -> anyhow::Result<String> {
     let fetched = match offsite {
-        Some(offsite) => Box::pin(offsite.fetch(source, data_dir)).await?,
+        Some(offsite) => {
+            Box::pin(offsite.clone().with_cluster_key(options.key_file.clone()).fetch(source, data_dir)).await?
+        }
         None => Fetched::plain(source.as_ref()),
     };
+    restore_fetched(data_dir, fetched, options).await
+}
+
+/// As [`restore_from`], for a snapshot that is at hand.
+///
+/// # Errors
+/// As that.
+pub async fn restore_fetched(data_dir: &Path, fetched: Fetched, options: RestoreOptions) -> anyhow::Result<String> {
     if !options.force
         && let Some(server) = Box::pin(survey::done_elsewhere(data_dir, Some(&fetched.file))).await
     {
@@ -158,13 +169,17 @@ pub async fn restore_from(
         // No agent can join a drill.
         wait_seconds: if options.is_drill { 0 } else { wait.as_secs() },
         gives_up_nodes: options.gives_up_nodes,
-        repository: offsite.and_then(|offsite| offsite.volume_repository_beside(&fetched.origin)),
+        repository: fetched.volume_repository(),
     });
-    let (dir, file, carried) = (data_dir.to_owned(), fetched.file, fetched.cluster_key);
+    let (dir, file, carried) = (data_dir.to_owned(), fetched.file.clone(), fetched.cluster_key.clone());
     let restored = coracle_tasks::spawn_blocking(move || restore_now(&dir, &file, &options, carried));
     let kept = restored.await?.with_context(|| format!("restore {}", fetched.origin))?;
     crate::volumes::note_recovery(data_dir, recovery.as_ref())?;
-    Ok(success(data_dir, &fetched.origin, kept.as_deref()))
+    let mut report = success(data_dir, &fetched.origin, kept.as_deref());
+    for failure in fetched.restore_images(data_dir).await {
+        report += &format!("\nPushed images are incomplete: {failure}");
+    }
+    Ok(report)
 }
 
 /// The report of a restore that has kept the replaced state in `kept`.

@@ -112,6 +112,11 @@ impl Running {
                 crate::images::run(admin, this.readiness.clone()).boxed()
             });
         }
+        if self.settings.snapshots.s3.is_enabled() && !self.settings.is_witness {
+            spawn("backup check", Task::Snapshots.until(stop).about("check").may_return(), |_, admin| {
+                crate::admin::backup_check::run(admin).boxed()
+            });
+        }
         if self.settings.alerts.is_some() {
             spawn("alerts", Task::Alerts.until(stop), |_, admin| crate::alerts::run(admin).boxed());
         }
@@ -130,12 +135,13 @@ impl Running {
         spawn("KMS", Task::Kms.until(stop).may_return(), |_, Admin { cluster, settings, .. }| {
             encryption::kms::follow(cluster.keyring.cluster_key.clone(), settings.node.findings).boxed()
         });
-        spawn("snapshots", Task::Snapshots.observing(stop).may_return(), |this, Admin { cluster, settings, .. }| {
+        spawn("snapshots", Task::Snapshots.observing(stop).may_return(), |this, admin| {
+            let offsite = admin.offsite(Default::default());
+            let Admin { cluster, settings, .. } = admin;
             let scheduled = snapshots::Task {
                 server: cluster.for_backup(),
                 settings: settings.snapshots,
-                data_dir: settings.data_dir,
-                resolv_conf: settings.node.resolv_conf,
+                offsite,
                 findings: settings.node.findings,
             };
             let stop = this.shutdown.clone();

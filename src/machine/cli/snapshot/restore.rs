@@ -27,10 +27,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Its arguments.
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
-    /// Snapshot to restore: a file, a name, s3://BUCKET/FOLDER/NAME, or s3://BUCKET/FOLDER/ for the newest in a folder
+    /// Snapshot to restore: a file, a name, s3://BUCKET/FOLDER/NAME, or a directory or s3://BUCKET/FOLDER/ for its newest
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Key of the snapshot's cluster, required on a new machine unless the snapshot is sealed with a passphrase: DATA/server/cluster.key of one of its servers
+    /// Key of the snapshot's cluster, required on a new machine unless --passphrase-file has the passphrase or token that seals it: DATA/server/cluster.key of one of its servers
     #[arg(long, value_name = "FILE")]
     cluster_key: Option<PathBuf>,
     /// Restore a copy on a spare machine that accepts no other machines and announces no addresses
@@ -54,7 +54,7 @@ impl Invocation {
     pub(super) fn restore(&self, args: &RestoreArgs) -> anyhow::Result<()> {
         let (data_dir, local) = (&self.instance.data_dir, self.find(&args.file)?);
         let source = local.as_ref().unwrap_or(&args.file).display().to_string();
-        let is_sealed = local.as_deref().map(source::is_sealed).transpose();
+        let is_sealed = local.as_deref().filter(|path| !path.is_dir()).map(source::is_sealed).transpose();
         let is_plain = is_sealed.with_context(|| format!("restore {source}"))? == Some(false);
         let has_cluster = self.db().join("wal").exists();
         if args.drill && (has_cluster || self.is_running() || is_agent(data_dir)) {

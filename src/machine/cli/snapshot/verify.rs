@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
+use coracle_auth::pki::CLUSTER_KEY;
 use coracle_backup::offsite::source::{self, Fetched};
 use coracle_server::admin::offsite::Operation;
 use coracle_server::recovery::verify::{Verified, verify};
@@ -16,7 +17,7 @@ use crate::cli::{s3, terminal};
 /// Its arguments.
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// Snapshot to verify: a file, a name, s3://BUCKET/FOLDER/NAME, or s3://BUCKET/FOLDER/ for the newest in a folder
+    /// Snapshot to verify: a file, a name, s3://BUCKET/FOLDER/NAME, or a directory or s3://BUCKET/FOLDER/ for its newest
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Copy of DATA/server/cluster.key to test (default: the key in a sealed snapshot, else this server's)
@@ -41,7 +42,9 @@ impl Invocation {
         print_line(format_args!("State    {objects} objects at revision {revision}; servers: {}", servers.join(", ")));
         print_line(format_args!("Secrets  {secrets}, all readable"));
         match cluster_key {
-            None => print_line("Key      sealed in the snapshot; a new machine needs only the passphrase"),
+            None => print_line(
+                "Key      sealed in the snapshot; a new machine needs only the passphrase or token that seals it",
+            ),
             Some(key) if portable => print_line(format_args!("Key      {}; a new machine needs it", key.display())),
             Some(_) => print_line(
                 "Key      replaced since; this cluster's servers can restore it, but a new machine needs the former key",
@@ -53,6 +56,7 @@ impl Invocation {
     fn open(&self, local: Option<PathBuf>, source: &str, key_file: Option<&Path>) -> anyhow::Result<Verified> {
         let data_dir = &self.instance.data_dir;
         if let Some(file) = local
+            && !file.is_dir()
             && !source::is_sealed(&file)?
         {
             return Ok(verify(&Fetched::plain(&file), key_file, data_dir)?);
@@ -63,6 +67,8 @@ impl Invocation {
             return self.offsite(Operation::Verify { source: source.to_owned(), key_file });
         }
         let (offsite, scratch) = (s3::without_server(&self.instance, self.flags.clone())?, Scratch::new()?);
+        let offsite =
+            offsite.with_cluster_key(Some(key_file.map_or_else(|| data_dir.join(CLUSTER_KEY), Path::to_owned)));
         let fetched = runtime()?.block_on(offsite.fetch(source, &scratch.0))?;
         Ok(verify(&fetched, key_file, data_dir)?)
     }

@@ -12,6 +12,7 @@
 //! | [`agent`] | the checked settings of an agent |
 //! | [`alert`] | flags of alerts and of the heartbeat |
 //! | [`audit`] | flags of the audit log |
+//! | `backup_to` | the destination of backups, and the settings that it stands for |
 //! | [`cluster`] | flags of the cluster-wide settings |
 //! | [`control_plane`] | flags of service account tokens and of the controllers |
 //! | [`helm`] | flags of the Helm controller |
@@ -36,6 +37,7 @@ pub mod admission;
 pub mod agent;
 pub mod alert;
 pub mod audit;
+mod backup_to;
 pub mod cluster;
 pub mod control_plane;
 pub mod helm;

@@ -95,7 +95,7 @@ impl<const ON_COMMAND: bool> Args for S3Args<ON_COMMAND> {
         });
         let [own, short] = PASSPHRASE_FILE;
         let passphrase = Arg::new(own).value_name("FILE").value_parser(clap::value_parser!(PathBuf)).help(
-            "File containing the passphrase that encrypts snapshots and the cluster key in S3 (default: CORACLE_SNAPSHOT_PASSPHRASE)",
+            "File containing the passphrase that seals backups (default: CORACLE_SNAPSHOT_PASSPHRASE, else the server token)",
         );
         let passphrase = if ON_COMMAND { passphrase.long(short).alias(own) } else { passphrase.long(own) };
         command.args(flags.chain([passphrase]).map(|arg| arg.global(ON_COMMAND).help_heading("Snapshots in S3")))
@@ -134,6 +134,11 @@ impl Flag {
             (None, text) => options.enabled = coracle_schema::text::parse_bool(text),
         }
     }
+}
+
+/// The server's flag for a setting.
+pub fn name_of(key: Key) -> String {
+    FLAGS.iter().find(|flag| flag.key == Some(key)).map_or(PREFIX, |flag| flag.names[0]).to_owned()
 }
 
 /// The settings of a server. `setting` looks up a flag by its name, and `environment` a variable.

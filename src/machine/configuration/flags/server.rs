@@ -31,6 +31,9 @@ pub struct ServerArgs {
     /// Snapshot to restore during --cluster-reset: a file, an s3:// URL, or with --snapshot-s3 a name
     #[arg(long, env = "CORACLE_CLUSTER_RESET_RESTORE_PATH", value_name = "FILE", help_heading = "Cluster")]
     pub cluster_reset_restore_path: Option<PathBuf>,
+    /// Where to back up the cluster with its volumes, images and settings: the absolute path of a directory that every machine has, s3://BUCKET/FOLDER, or false
+    #[arg(long, env = "CORACLE_BACKUP_TO", value_name = "WHERE", help_heading = "Snapshots")]
+    pub backup_to: Option<String>,
     /// Cron schedule for snapshots of the cluster's state; an empty value disables them
     #[arg(
         long,

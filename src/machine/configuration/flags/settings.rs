@@ -10,6 +10,7 @@ use coracle_server::cluster_settings::{self, values};
 use coracle_server::settings::Settings;
 use nix::sys::socket::{getsockopt, sockopt};
 
+use super::backup_to::{self, Machine};
 use super::kubeconfig;
 use super::node::secret;
 use super::server::ServerArgs;
@@ -92,7 +93,12 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     let audit = args.audit.check(&args.node.data_dir, &mut faults);
     let acme = args.acme.check(&mut faults);
     let (alerts, heartbeat) = args.alerts.check(&mut faults);
-    let volumes = args.volumes.check(&mut faults);
+    let mut volumes = args.volumes.check(&mut faults);
+    let place = args.backup_to.as_deref().unwrap_or_default().trim();
+    let machine = Machine { data_dir: &args.node.data_dir, has_node };
+    let resolved = backup_to::resolve(place, args.s3.options(), volumes.destination, &machine);
+    let s3;
+    (s3, volumes.destination) = faults.check("backup-to", place, resolved).unwrap_or_default();
     let helm = args.helm.settings(&args.node.data_dir);
     if args.https_listen_port == 0 {
         faults.0.push("--https-listen-port 0: expected a port from 1 to 65535".to_owned());
@@ -113,7 +119,8 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         name: args.snapshot_name.clone(),
         retention: if args.snapshot_retention == 0 { usize::MAX } else { args.snapshot_retention },
         dir: args.snapshot_dir.clone().unwrap_or_else(|| args.node.data_dir.join("server/snapshots")),
-        s3: args.s3.options(),
+        s3,
+        recorded: Default::default(),
     };
     let mut settings = Settings {
         data_dir: args.node.data_dir,

@@ -15,7 +15,7 @@ const MEMORY_MIN: u64 = 128 << 20;
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Volume backups")]
 pub struct BackupArgs {
-    /// Where to back up local-path volumes: s3 for the bucket of the snapshots, the absolute path of a directory that every node has, or false; requires the snapshot passphrase
+    /// Where to back up local-path volumes: s3 for the bucket of the snapshots, the absolute path of a directory that every node has, or false (default: below --backup-to)
     #[arg(long, env = "CORACLE_VOLUME_BACKUP", value_name = "WHERE")]
     volume_backup: Option<String>,
     /// Cron schedule of volume backups in local time; empty disables it

@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::partial_file::PartialFile;
-use coracle_common::status::snapshots::Snapshot;
 use coracle_http::connect::Connector;
 use coracle_http::pool::{HttpClient, PoolOptions};
 use jiff::Timestamp;
@@ -19,8 +18,8 @@ use object_store::{BackoffConfig, GetOptions, MultipartUpload, ObjectStore, Obje
 
 use super::credentials::Credentials;
 use super::http::Transport;
-use super::name::CopyName;
 use super::signer::Signer;
+use super::storage::{Denied, Object, Storage};
 use super::target::Target;
 
 /// The smallest part that S3 accepts.
@@ -28,18 +27,9 @@ pub(super) const PART: u64 = 5 << 20;
 /// S3 accepts 10,000 parts.
 const MAX_SIZE: u64 = 10_000 * PART;
 /// Pages of up to 1,000 objects that a listing reads.
-const MAX_PAGES: usize = 100;
+const MAX_PAGES: usize = 250;
 const MAX_RETRIES: usize = 4;
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
-
-/// A copy in a listing.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Listed {
-    pub(super) name: CopyName,
-    pub(super) size: u64,
-    /// By the service's clock.
-    pub(super) stored: Timestamp,
-}
 
 /// The connection to a [`Target`].
 pub(super) struct Bucket {
@@ -85,36 +75,35 @@ impl Bucket {
         Ok(Bucket { store: builder.with_skip_signature(true).with_http_connector(transport).build()?, signer, target })
     }
 
-    /// As [`Signer::service_time`]; correct after the first response.
-    pub(super) fn service_time(&self, local: Timestamp) -> Timestamp {
-        self.signer.service_time(local)
-    }
-
-    pub(super) fn target(&self) -> &Target {
-        &self.target
-    }
-
-    pub(super) fn url(&self, name: &str) -> String {
-        format!("s3://{}/{}{name}", self.target.bucket, self.target.folder)
-    }
-
-    pub(super) fn describe(&self, name: &CopyName, size: u64) -> Snapshot {
-        let (path, created) = (self.url(&name.to_string()).into(), name.created.to_string());
-        Snapshot { name: name.snapshot_name(), path, size, created }
-    }
-
     fn path(&self, name: &str) -> anyhow::Result<ObjectPath> {
         Ok(ObjectPath::parse(format!("{}{name}", self.target.folder))?)
     }
 
     /// Each layer of `object_store`'s errors repeats the text of its cause, so only the innermost is kept.
     fn failed(&self, action: &str, name: &str, error: impl Into<anyhow::Error>) -> anyhow::Error {
-        anyhow!("{action} {} at {}: {}", self.url(name), self.target.endpoint, error.into().root_cause())
+        let cause = error.into().root_cause().to_string();
+        let text = format!("{action} {} at {}: {cause}", self.url(name), self.target.endpoint);
+        // `object_store` does not expose the status of a failed listing.
+        if cause.contains("403 Forbidden: AccessDenied") { Denied(text).into() } else { anyhow!(text) }
+    }
+}
+
+#[async_trait::async_trait]
+impl Storage for Bucket {
+    fn url(&self, name: &str) -> String {
+        format!("s3://{}/{}{name}", self.target.bucket, self.target.folder)
     }
 
-    /// Creates an object, which appears only when it is complete, and returns its size. The storage verifies the SHA-256 of each
-    /// request. Only the permission to write is needed.
-    pub(super) async fn upload(&self, name: &str, content: Box<dyn Read + Send>) -> anyhow::Result<u64> {
+    fn service_time(&self, local: Timestamp) -> Timestamp {
+        self.signer.service_time(local)
+    }
+
+    fn retention(&self) -> Option<usize> {
+        self.target.retention
+    }
+
+    /// The storage verifies the SHA-256 of each request. Only the permission to write is needed.
+    async fn upload(&self, name: &str, content: Box<dyn Read + Send>) -> anyhow::Result<u64> {
         let (path, (content, first)) = (self.path(name)?, next_part(content).await?);
         let size = first.len() as u64;
         if size < PART {
@@ -131,8 +120,7 @@ impl Bucket {
         uploaded.map_err(|error| self.failed("upload", name, error))
     }
 
-    /// A small object, if it exists.
-    pub(super) async fn read(&self, name: &str) -> anyhow::Result<Option<bytes::Bytes>> {
+    async fn read(&self, name: &str) -> anyhow::Result<Option<bytes::Bytes>> {
         let read = match self.store.get(&self.path(name)?).await {
             Ok(response) => response.bytes().await.map(Some),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
@@ -142,24 +130,20 @@ impl Bucket {
     }
 
     /// Writes an object to a new file, if the disk has room for it twice: it is decrypted and restored next to that file.
-    pub(super) async fn download(&self, name: &str, to: &Path) -> anyhow::Result<()> {
+    async fn download(&self, name: &str, to: &Path) -> anyhow::Result<()> {
         let path = self.path(name)?;
         let written = || format!("write {}", to.display());
         let mut file = PartialFile::create_async(to, None).await.with_context(written)?;
-        let disk = nix::sys::statvfs::statvfs(to).with_context(written)?;
-        let free = disk.blocks_available() * coracle_common::files::block_size(&disk);
-        let mut size = PART;
+        let (mut size, mut grant) = (PART, None);
         while file.length() < size {
             let offset = file.length();
             let options = GetOptions { range: Some((offset..offset + PART).into()), ..GetOptions::default() };
             let failed = |error| self.failed("download", name, error);
             let response = self.store.get_opts(&path, options).await.map_err(failed)?;
             size = response.meta.size;
-            ensure!(
-                size <= free / 2,
-                "{} has {size} bytes, and a restore needs twice as much in the data directory; {free} are free",
-                self.url(name)
-            );
+            if grant.is_none() {
+                grant = Some(coracle_common::room::grant(to, size.saturating_mul(2)).await.with_context(written)?);
+            }
             let bytes = response.bytes().await.map_err(failed)?;
             ensure!(!bytes.is_empty(), "{} is truncated", self.url(name));
             file = file.append_async(bytes).await.with_context(written)?;
@@ -167,35 +151,33 @@ impl Bucket {
         file.close_async().await.with_context(written)
     }
 
-    /// The copies directly in the folder whose names begin with `prefix`, by date. Other objects are omitted.
-    pub(super) async fn list(&self, prefix: &str) -> anyhow::Result<Vec<Listed>> {
-        let (prefix, mut copies, mut page_token) = (format!("{}{prefix}", self.target.folder), Vec::new(), None);
+    async fn objects(&self, prefix: &str) -> anyhow::Result<Vec<Object>> {
+        let (prefix, mut objects, mut page_token) = (format!("{}{prefix}", self.target.folder), Vec::new(), None);
         for _ in 0..MAX_PAGES {
             let options = PaginatedListOptions { delimiter: Some("/".into()), page_token, ..Default::default() };
             let page = self.store.list_paginated(Some(prefix.as_str()).filter(|text| !text.is_empty()), options).await;
             let page = page.map_err(|error| self.failed("list", "", error))?;
-            copies.extend(page.result.objects.iter().filter_map(|object| {
+            objects.extend(page.result.objects.iter().filter_map(|object| {
                 let name = object.location.as_ref().strip_prefix(self.target.folder.as_str())?;
                 let stored = Timestamp::from_second(object.last_modified.timestamp()).ok()?;
-                Some(Listed { name: CopyName::parse(name)?, size: object.size, stored })
+                Some(Object { name: name.to_owned(), size: object.size, stored })
             }));
             page_token = page.page_token.filter(|token| !token.is_empty());
             if page_token.is_none() {
-                copies.sort();
-                return Ok(copies);
+                return Ok(objects);
             }
         }
         bail!("{} has more than {MAX_PAGES} pages of objects; set snapshot-s3-folder to a new folder", self.url(""))
     }
 
     /// Requests the shortest listing of the folder, which tests the endpoint, the bucket and the credentials.
-    pub(super) async fn check_access(&self) -> anyhow::Result<()> {
+    async fn check_access(&self) -> anyhow::Result<()> {
         let options = PaginatedListOptions { delimiter: Some("/".into()), max_keys: Some(1), ..Default::default() };
         let folder = Some(self.target.folder.as_str()).filter(|text| !text.is_empty());
         self.store.list_paginated(folder, options).await.map(drop).map_err(|error| self.failed("list", "", error))
     }
 
-    pub(super) async fn delete(&self, name: &str) -> anyhow::Result<()> {
+    async fn delete(&self, name: &str) -> anyhow::Result<()> {
         match self.store.delete(&self.path(name)?).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(self.failed("delete", name, error)),

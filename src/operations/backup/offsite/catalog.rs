@@ -12,10 +12,10 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::bucket::Listed;
 use super::name::{CopyName, Owner, member_id};
 use super::record;
 use super::signer::sha256;
+use super::storage::Listed;
 use crate::Server;
 use crate::retention::Policy;
 

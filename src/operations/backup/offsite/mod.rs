@@ -1,19 +1,29 @@
-//! Copies of snapshots in S3-compatible storage. Every server uploads its own snapshots and prunes only its own copies.
+//! Recovery points in a bucket or a folder: a sealed snapshot, an index, and the files that the index lists. Every server uploads its
+//! own points and prunes only its own copies. The files are shared.
 //!
 //! # Layout
 //!
 //! | file | what it holds |
 //! | --- | --- |
+//! | [`destination`] | the place that `backup-to` names |
 //! | [`options`] | the settings as they were given: in the configuration, in a Secret or on a command |
-//! | [`target`] | the checked settings |
+//! | [`target`] | the checked S3 settings |
 //! | `credentials` | where the access key comes from |
 //! | `http` | `object_store`'s requests over our HTTP client |
 //! | `signer`, `response` | signatures; errors and listings |
-//! | `bucket` | upload, download, list and delete, with bounded memory |
+//! | [`storage`], `bucket`, `folder` | upload, download, list and delete, with bounded memory |
 //! | `name` | the names of copies |
 //! | `catalog` | a server's list of its uploads, and which of them retention deletes |
 //! | `newest` | the copy that a folder stands for |
 //! | `seal` | the encrypted file that holds a snapshot and the cluster key |
+//! | [`secret`] | the passphrase or token that seals it |
+//! | [`contents`] | the other files of a server and of the nodes |
+//! | [`index`] | the list of a point's files |
+//! | `keys` | their names and their encryption |
+//! | [`files`] | sending, reading and erasing them |
+//! | `collection` | deletes those that no point needs |
+//! | `upload` | takes a point |
+//! | [`point`] | checks and unpacks one |
 //! | here | [`Offsite`]: the operations of the commands |
 //! | `schedule` | the task that uploads scheduled snapshots and retries |
 //! | [`record`] | the last good copy and the last failure, for `coracle status` |
@@ -22,48 +32,62 @@
 
 mod bucket;
 mod catalog;
+mod collection;
+pub mod contents;
 mod credentials;
+pub mod destination;
+pub mod files;
+mod folder;
 mod http;
+pub mod index;
+mod keys;
 mod name;
 mod newest;
 pub mod options;
+pub mod point;
+#[cfg(test)]
+mod point_tests;
 pub mod record;
 mod response;
 pub(crate) mod schedule;
 mod seal;
+pub mod secret;
 mod signer;
 pub mod source;
+pub mod storage;
 pub mod target;
 #[cfg(test)]
 mod tests;
+mod upload;
 mod volumes;
 
-use std::fs::File;
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
-use coracle_auth::pki::{ClusterKey, record as key_record};
 use coracle_common::status::snapshots::Snapshot;
-use jiff::Timestamp;
 
 use self::bucket::Bucket;
-use self::catalog::{Catalog, Upload};
+use self::catalog::Catalog;
+use self::contents::Contents;
+use self::files::Files;
+use self::folder::Folder;
+use self::keys::Keys;
 use self::name::{CopyName, Owner};
 use self::options::{Key, Options};
+use self::storage::Storage;
 use self::target::Target;
 use crate::Server;
 use crate::retention::{EXTRA_FORMER, Policy};
-use crate::snapshots;
 
-pub use self::name::is_sealed_name;
+pub use self::upload::Uploaded;
 
 /// Retention continues past a few copies that cannot be deleted, such as those under a legal hold.
 const MAX_FAILED_DELETIONS: usize = 5;
 /// Surplus copies that `coracle status` names at a time.
 const MAX_REPORTED: usize = 10;
 
-/// The S3 settings of a server or of a stopped instance, with the flags of one command.
+/// The destination of a server or of a stopped instance, with the flags of one command.
 #[derive(Clone)]
 pub struct Offsite {
     configured: Options,
@@ -71,20 +95,39 @@ pub struct Offsite {
     resolv_conf: PathBuf,
     /// Absent when no server is running.
     server: Option<Server>,
+    contents: Arc<Contents>,
+    /// Further texts that may open a copy.
+    secrets: Vec<String>,
+    key_file: Option<PathBuf>,
 }
 
 impl Offsite {
     /// For a running server.
     pub fn of_server(server: Server, configured: Options, flags: Options, resolv_conf: PathBuf) -> Offsite {
-        Offsite { configured, flags, resolv_conf, server: Some(server) }
+        Offsite { server: Some(server), ..Offsite::without_server(configured, flags, resolv_conf) }
     }
 
     /// For an instance whose server is stopped or has never run.
     pub fn without_server(configured: Options, flags: Options, resolv_conf: PathBuf) -> Offsite {
-        Offsite { configured, flags, resolv_conf, server: None }
+        let contents = Arc::default();
+        Offsite { configured, flags, resolv_conf, server: None, contents, secrets: Vec::new(), key_file: None }
     }
 
-    /// Whether the command uses S3. Any S3 flag on the command turns it on.
+    /// Names the files that go into a point besides the snapshot.
+    #[must_use]
+    pub fn with_contents(self, contents: Contents) -> Offsite {
+        Offsite { contents: Arc::new(contents), ..self }
+    }
+
+    /// The URL or path of the destination, if there is one and its settings are valid.
+    pub fn destination(&self) -> Option<String> {
+        if !self.is_enabled() {
+            return None;
+        }
+        Some(self.storage().ok()?.url(""))
+    }
+
+    /// Whether the command uses a destination. Any S3 flag on the command turns it on.
     pub fn is_enabled(&self) -> bool {
         self.flags.enabled.unwrap_or(!self.flags.values.is_empty() || self.configured.is_enabled())
     }
@@ -95,11 +138,24 @@ impl Offsite {
             && self.configured.is_enabled()
             && self.flags.values.is_empty()
             && !self.flags.has_passphrase()
+            && !self.prefers_bucket()
+    }
+
+    /// Whether the flags of the command select a bucket, although the server uploads to a folder.
+    fn prefers_bucket(&self) -> bool {
+        let names_bucket = |it: &Options| it.get(Key::Bucket).or(it.get(Key::ConfigSecret)).is_some();
+        let requests_s3 = self.flags.is_enabled() || !self.flags.values.is_empty();
+        self.configured.folder().is_some()
+            && requests_s3
+            && [&self.flags, &self.configured].into_iter().any(names_bucket)
     }
 
     /// The flags over the configuration, and that over the Secret.
     fn options(&self) -> anyhow::Result<Options> {
         let mut base = self.configured.clone();
+        if self.prefers_bucket() {
+            base.destination = None;
+        }
         if let Some(name) = self.flags.get(Key::ConfigSecret) {
             base.values = [(Key::ConfigSecret, name.to_owned())].into();
         }
@@ -117,8 +173,40 @@ impl Offsite {
         Ok(self.flags.over(&base))
     }
 
-    fn bucket(&self) -> anyhow::Result<Bucket> {
-        Bucket::open(Target::new(&self.options()?)?, &self.resolv_conf)
+    fn storage(&self) -> anyhow::Result<Arc<dyn Storage>> {
+        let options = self.options()?;
+        Ok(match options.folder() {
+            Some(path) => Arc::new(Folder(path.to_owned())),
+            None => Arc::new(Bucket::open(Target::new(&options)?, &self.resolv_conf)?),
+        })
+    }
+
+    /// Where pushed images may be: beside the snapshots, and at the destination.
+    fn places(&self) -> Vec<anyhow::Result<Arc<dyn Storage>>> {
+        let beside: Arc<dyn Storage> = Arc::new(Folder(self.contents.snapshot_dir.clone()));
+        std::iter::once(Ok(beside)).chain(self.is_enabled().then(|| self.storage())).collect()
+    }
+
+    /// The files under the cluster's present key.
+    fn files(&self, storage: Arc<dyn Storage>) -> anyhow::Result<Files> {
+        let server = self.server()?;
+        let cluster = server.identity()?.context("this server has not received the cluster's state yet")?;
+        Ok(Files { storage, keys: Arc::new(Keys::new(&cluster.uid, &server.keys()?.server_ca.key_pem())?) })
+    }
+
+    /// Checks a folder before it is written, and gives it the directory that the nodes expect for the volumes.
+    async fn prepare_folder(&self) -> anyhow::Result<()> {
+        let Some(folder) = self.options()?.folder().map(|path| Folder(path.to_owned())) else { return Ok(()) };
+        let last = record::last_good(self.server()?);
+        folder.prepare(last.is_some_and(|copy| copy.path.parent() == Some(folder.0.as_path()))).await?;
+        coracle_tasks::spawn_blocking(move || crate::snapshots::make_dir(&folder.repository())).await?
+    }
+
+    /// Deletes the files that no point needs any more.
+    async fn collect(&self, storage: Arc<dyn Storage>, owner: &Owner) -> anyhow::Result<()> {
+        let _turn = upload::AT_DESTINATION.lock().await;
+        let files = self.files(storage)?;
+        Box::pin(files.collect(&self.server()?.name, Some(owner))).await
     }
 
     fn passphrase(&self) -> anyhow::Result<Option<String>> {
@@ -129,44 +217,13 @@ impl Offsite {
         self.server.as_ref().context("no server is running; start it first")
     }
 
-    /// Every change to the bucket begins here.
+    /// Every change to the destination begins here.
     async fn owner(&self) -> anyhow::Result<(Owner, Catalog)> {
         let server = self.server()?;
-        ensure!(!server.is_drill(), "this server is a restore drill, which changes nothing in S3; add --s3=false");
+        ensure!(!server.is_drill(), "this server is a restore drill, which changes no backup; add --s3=false");
         let cluster = server.identity()?.context("this server has not received the cluster's state yet")?;
         let catalog = catalog::update(server, Box::new(|_| ())).await?;
         Ok((Owner::new(&cluster.uid, catalog.id.clone()), catalog))
-    }
-
-    /// Verifies a snapshot of this server and uploads it, sealed together with the cluster key if there is a passphrase.
-    ///
-    /// # Errors
-    /// The settings are invalid, the file is damaged, or the upload fails; no object is created then.
-    pub async fn upload(&self, file: &Path) -> anyhow::Result<Snapshot> {
-        let (bucket, passphrase) = (self.bucket()?, self.passphrase()?);
-        let snapshot = snapshots::describe(file).with_context(|| format!("{} is not a snapshot", file.display()))?;
-        let (server, (owner, catalog)) = (self.server()?, self.owner().await?);
-        let name = CopyName::new(&snapshot.name, owner, passphrase.is_some())
-            .with_context(|| format!("the name of {} does not end in a timestamp", file.display()))?;
-        let (key, file) = (server.cluster_key.clone(), file.to_owned());
-        let opened = coracle_tasks::spawn_blocking(move || {
-            anyhow::Ok((open_for_upload(&file, &key, passphrase.as_deref())?, coracle_raft::snapshot_position(&file)?))
-        });
-        let (content, position) = opened.await??;
-        let attempt = name.to_string();
-        catalog::update(server, Box::new(move |catalog| catalog.attempt(attempt))).await?;
-        let size = bucket.upload(&name.to_string(), content).await?;
-        let [began, stored] = [catalog.began, Timestamp::now()].map(|time| bucket.service_time(time));
-        let upload = Upload { name: name.to_string(), size, revision: position.revision, stored };
-        let has_majority = server.node.has_majority();
-        let catalog =
-            catalog::update(server, Box::new(move |catalog| catalog.add(upload, began, has_majority))).await?;
-        let published = Box::new(std::io::Cursor::new(serde_json::to_vec(&catalog)?));
-        // The copy is usable without it, and some buckets refuse to overwrite an object.
-        if let Err(error) = bucket.upload(&catalog::object_name(&name.owner), published).await {
-            tracing::warn!(%error, "failed to upload the catalog; a restore may need the full name of a copy");
-        }
-        Ok(bucket.describe(&name, size))
     }
 
     /// The copies of all servers and clusters in the folder, oldest first.
@@ -174,8 +231,8 @@ impl Offsite {
     /// # Errors
     /// The settings are invalid, or the request fails.
     pub async fn list(&self) -> anyhow::Result<Vec<Snapshot>> {
-        let bucket = self.bucket()?;
-        Ok(bucket.list("").await?.iter().map(|copy| bucket.describe(&copy.name, copy.size)).collect())
+        let storage = self.storage()?;
+        Ok(storage.list("").await?.iter().map(|copy| storage.describe(&copy.name, copy.size)).collect())
     }
 
     /// Deletes this server's older copies whose names begin with `prefix`, and returns them. The number to keep is `keep`, else
@@ -184,8 +241,8 @@ impl Offsite {
     /// # Errors
     /// The settings are invalid, or a request fails.
     pub async fn prune(&self, prefix: &str, keep: Option<usize>, policy: Policy) -> anyhow::Result<Vec<Snapshot>> {
-        let (bucket, (owner, catalog)) = (self.bucket()?, self.owner().await?);
-        let keep = keep.or(bucket.target().retention).unwrap_or(policy.keep);
+        let (storage, (owner, catalog)) = (self.storage()?, self.owner().await?);
+        let keep = keep.or(storage.retention()).unwrap_or(policy.keep);
         if keep == usize::MAX {
             if policy.spares_former {
                 record::update(self.server()?, |record| record.surplus.clear()).await;
@@ -193,7 +250,7 @@ impl Offsite {
             return Ok(Vec::new());
         }
         let series = (!prefix.is_empty()).then_some(format!("{prefix}-{}", self.server()?.name));
-        let mut all = bucket.list(series.as_deref().unwrap_or_default()).await?;
+        let mut all = storage.list(series.as_deref().unwrap_or_default()).await?;
         all.retain(|copy| series.as_ref().is_none_or(|series| copy.name.series == *series));
         if policy.spares_former {
             // They are only reported: each may be the one way back to its history, or belong to a clone that runs.
@@ -206,10 +263,11 @@ impl Offsite {
         let (expired, mut failures) = (catalog.expired(all, Policy { keep, ..policy }), Vec::new());
         for copy in &expired {
             if failures.len() < MAX_FAILED_DELETIONS {
-                failures.extend(bucket.delete(&copy.name.to_string()).await.err());
+                failures.extend(storage.delete(&copy.name.to_string()).await.err());
             }
         }
-        let deleted = expired.iter().map(|copy| bucket.describe(&copy.name, copy.size)).collect();
+        let deleted = expired.iter().map(|copy| storage.describe(&copy.name, copy.size)).collect();
+        failures.extend(self.collect(storage, &owner).await.err());
         failures.into_iter().next().map_or(Ok(deleted), Err)
     }
 
@@ -218,9 +276,9 @@ impl Offsite {
     /// # Errors
     /// The settings are invalid, a request fails, or only another cluster has such a copy.
     pub async fn delete(&self, wanted: &str) -> anyhow::Result<Vec<Snapshot>> {
-        let bucket = self.bucket()?;
-        let all = bucket.list("").await?;
-        let is_named = |name: &CopyName| name.matches(wanted) || bucket.url(&name.to_string()) == wanted;
+        let storage = self.storage()?;
+        let all = storage.list("").await?;
+        let is_named = |name: &CopyName| name.matches(wanted) || storage.url(&name.to_string()) == wanted;
         let mut named: Vec<_> = all.iter().filter(|copy| is_named(&copy.name)).collect();
         if named.is_empty() {
             return Ok(Vec::new());
@@ -234,30 +292,19 @@ impl Offsite {
         }
         for copy in &named {
             let name = copy.name.to_string();
-            bucket.delete(&name).await?;
+            storage.delete(&name).await?;
+            // A collection would take the index of another server's missing copy for that of a running upload.
+            drop(storage.delete(&self.files(storage.clone())?.index_name(&name)).await);
             if self.is_regular() {
                 record::update(self.server()?, move |record| record.surplus.retain(|other| *other != name)).await;
             }
             if all.iter().all(|other| other.name.owner != copy.name.owner || other == *copy) {
-                bucket.delete(&catalog::object_name(&copy.name.owner)).await?;
+                storage.delete(&catalog::object_name(&copy.name.owner)).await?;
             }
         }
-        Ok(named.iter().map(|copy| bucket.describe(&copy.name, copy.size)).collect())
+        if let Err(error) = self.collect(storage.clone(), &owner).await {
+            tracing::warn!(error = format!("{error:#}"), "failed to delete the files of a deleted copy");
+        }
+        Ok(named.iter().map(|copy| storage.describe(&copy.name, copy.size)).collect())
     }
-}
-
-/// The content of the object. Blocks while it reads the whole file: a copy counts as good only if its keys open it.
-fn open_for_upload(file: &Path, key: &ClusterKey, passphrase: Option<&str>) -> anyhow::Result<Box<dyn Read + Send>> {
-    // A rotation may change the live key at any time, so the text that is sealed is the one that is checked.
-    let text = key.text();
-    let (carried, mut opens) = (ClusterKey::parse(key.path(), &text)?, false);
-    coracle_raft::read_snapshot(file, |kv| {
-        opens |= kv.key == key_record::KEYS_RECORD && key_record::open(&carried, &kv.value).is_ok();
-    })?;
-    ensure!(opens, "the cluster key was replaced after {} was written; save a new snapshot", file.display());
-    let snapshot = File::open(file).with_context(|| format!("open {}", file.display()))?;
-    Ok(match passphrase {
-        Some(passphrase) => Box::new(seal::Sealer::new(passphrase, seal::ITERATIONS, &text, snapshot)?),
-        None => Box::new(snapshot),
-    })
 }

@@ -4,7 +4,6 @@
 //! cluster of its original. The two identifiers keep them from overwriting and pruning each other's copies.
 
 use std::fmt;
-use std::path::Path;
 
 use jiff::Timestamp;
 
@@ -77,11 +76,6 @@ impl fmt::Display for CopyName {
         let extension = if self.is_sealed { SEALED } else { PLAIN };
         write!(f, "{}.{}-{}.{extension}", self.snapshot_name(), self.owner.cluster, self.owner.id)
     }
-}
-
-/// Whether the copy at this URL includes the cluster key.
-pub fn is_sealed_name(url: &Path) -> bool {
-    url.extension().is_some_and(|extension| extension == SEALED)
 }
 
 #[cfg(test)]

@@ -6,9 +6,9 @@ use coracle_apimachinery::ordering::Order;
 use coracle_common::hardware::Match;
 use jiff::{SignedDuration, Timestamp};
 
-use super::bucket::{Bucket, Listed};
 use super::catalog::{self, Catalog};
 use super::name::CopyName;
+use super::storage::{Listed, Storage};
 
 /// A history has ended when another has continued for this long without it.
 const ABANDONED_AFTER: SignedDuration = SignedDuration::from_hours(7 * 24);
@@ -28,7 +28,7 @@ struct Head {
 }
 
 /// The newest of these copies of one cluster.
-pub(super) async fn find(bucket: &Bucket, mut copies: Vec<Listed>) -> anyhow::Result<Option<CopyName>> {
+pub(super) async fn find(bucket: &dyn Storage, mut copies: Vec<Listed>) -> anyhow::Result<Option<CopyName>> {
     if copies.len() < 2 {
         return Ok(copies.pop().map(|copy| copy.name));
     }

@@ -9,6 +9,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::destination::Destination;
 use super::target::Target;
 
 /// The variable that holds the passphrase. There is no flag, because `ps` would show it.
@@ -72,6 +73,9 @@ pub enum Key {
 pub struct Options {
     /// `snapshot-s3`, if it was given.
     pub enabled: Option<bool>,
+    /// `backup-to`, or the place that `volume-backup` implies. [`Options::at`] sets it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub destination: Option<Destination>,
     /// The other settings; none is empty.
     pub values: BTreeMap<Key, String>,
     /// The file that holds the passphrase.
@@ -95,6 +99,23 @@ impl Options {
         Options { environment: VARIABLES.into_iter().filter_map(set).collect(), ..self }
     }
 
+    /// Enables uploads to this destination.
+    #[must_use]
+    pub fn at(mut self, destination: Destination) -> Options {
+        if let Destination::S3 { bucket, folder } = &destination {
+            self.values.extend([(Key::Bucket, bucket.clone()), (Key::Folder, format!("/{folder}"))]);
+        }
+        Options { enabled: Some(true), destination: Some(destination), ..self }
+    }
+
+    /// The destination, if it is in the file system.
+    pub fn folder(&self) -> Option<&std::path::Path> {
+        match &self.destination {
+            Some(Destination::Folder(path)) => Some(path),
+            _ => None,
+        }
+    }
+
     /// Whether snapshots are uploaded.
     pub fn is_enabled(&self) -> bool {
         self.enabled == Some(true)
@@ -115,7 +136,12 @@ impl Options {
 
     /// The Secret to read. As in k3s, a configuration that is complete in itself replaces it.
     pub(super) fn secret_name(&self) -> Option<&str> {
-        self.get(Key::ConfigSecret).filter(|_| self.get(Key::Bucket).is_none())
+        let is_needed = match self.destination {
+            Some(Destination::Folder(_)) => false,
+            Some(Destination::S3 { .. }) => true,
+            None => self.get(Key::Bucket).is_none(),
+        };
+        self.get(Key::ConfigSecret).filter(|_| is_needed)
     }
 
     /// Checks what can be checked without the cluster's state and without a request.
@@ -123,7 +149,7 @@ impl Options {
     /// # Errors
     /// Every invalid setting, one a line.
     pub fn check(&self) -> anyhow::Result<()> {
-        if self.is_enabled() && self.secret_name().is_none() {
+        if self.is_enabled() && self.secret_name().is_none() && self.folder().is_none() {
             Target::new(self)?;
         }
         if self.is_enabled()
@@ -146,6 +172,7 @@ impl Options {
         if self.has_passphrase() {
             merged.passphrase_file.clone_from(&self.passphrase_file);
         }
+        merged.destination = self.destination.clone().or(merged.destination);
         merged.enabled = self.enabled.or(base.enabled);
         merged.values.extend(self.values.clone());
         merged.environment.extend(self.environment.clone());

@@ -11,6 +11,8 @@ use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::Uploaded;
+use super::destination::IN_REPOSITORY;
 use super::name::CopyName;
 use super::options::Options;
 use crate::{Server, metrics};
@@ -28,6 +30,8 @@ pub(super) struct Record {
     /// The Secret that holds the settings.
     pub(super) secret: Option<String>,
     pub(super) last_good: Option<Snapshot>,
+    /// What that copy lacks.
+    pub(super) omitted: Vec<String>,
     /// Why the last upload failed.
     pub(super) failure: Option<String>,
     /// Why the retention after the last scheduled upload failed.
@@ -70,19 +74,49 @@ pub(super) async fn update(server: &Server, change: impl FnOnce(&mut Record) + S
     updated.await.unwrap_or_default()
 }
 
+pub(super) async fn note_upload(server: &Server, uploaded: &anyhow::Result<Uploaded>) {
+    let uploaded = uploaded.as_ref().cloned().map_err(one_line);
+    match &uploaded {
+        Ok(Uploaded { copy, omitted, .. }) => {
+            tracing::info!(url = %copy.path.display(), bytes = copy.size, ?omitted, "snapshot uploaded");
+        }
+        Err(error) => tracing::warn!(error, "failed to upload a snapshot"),
+    }
+    update(server, move |record| match uploaded {
+        Ok(Uploaded { copy, omitted, .. }) => {
+            (record.last_good, record.omitted, record.failure) = (Some(copy), omitted, None)
+        }
+        Err(failure) => record.failure = Some(failure),
+    })
+    .await;
+}
+
+pub(super) fn one_line(error: &anyhow::Error) -> String {
+    format!("{error:#}").replacen(":\n  ", ": ", 1).replace("\n  ", "; ")
+}
+
+pub(super) fn last_good(server: &Server) -> Option<Snapshot> {
+    read(&path(server))?.last_good
+}
+
 /// The name of the last good copy. Blocks.
 pub(super) fn last_copy(server: &Server) -> Option<CopyName> {
-    CopyName::parse(read(&path(server))?.last_good?.path.file_name()?.to_str()?)
+    CopyName::parse(last_good(server)?.path.file_name()?.to_str()?)
 }
 
 /// Uploads are disabled. Unless that is explicit, a server that has made copies may have lost its configuration.
 pub(super) async fn disable(server: &Server, is_explicit: bool) {
     let path = path(server);
-    if !is_explicit && let Some(Record { since, last_good: last_good @ Some(_), .. }) = read(&path) {
+    // Volume backups report the loss of their own setting.
+    let is_implied = |copy: &Snapshot| copy.path.parent().is_some_and(|dir| dir.ends_with(IN_REPOSITORY));
+    if !is_explicit
+        && let Some(Record { since, last_good, .. }) = read(&path)
+        && last_good.as_ref().is_some_and(|copy| !is_implied(copy))
+    {
         let warnings = vec![Finding::coded(
             Code::OffsiteDisabled,
-            "snapshots used to be copied to S3, but no longer are: snapshot-s3 is not set",
-            "restore the S3 settings, or set `snapshot-s3: false` if this is intended; then restart",
+            "snapshots used to be uploaded, but no longer are: neither backup-to nor snapshot-s3 is set",
+            "restore the settings, or set `backup-to: false` if this is intended; then restart",
         )];
         update(server, move |record| *record = Record { since, last_good, warnings, ..Record::default() }).await;
         return;
@@ -129,11 +163,18 @@ impl Record {
             )
             .with_severity(Severity::Critical));
         }
+        if !self.omitted.is_empty() {
+            problems.push(Finding::coded(
+                Code::OffsiteIncomplete,
+                format!("the last backup of server {server} lacks {}", self.omitted.join("; ")),
+                "correct the cause, and run `coracle snapshot save` on that server",
+            ));
+        }
         if let Some(failure) = &self.prune_failure {
             problems.push(Finding::coded(
                 Code::OffsiteRetentionFailed,
-                format!("server {server} cannot delete its old snapshots in S3: {failure}"),
-                "allow the access key to list and delete objects, or set snapshot-s3-retention to 0",
+                format!("server {server} cannot delete its old backups: {failure}"),
+                "allow it to list, read and delete at the destination, or set snapshot-s3-retention to 0",
             ));
         }
         if !self.surplus.is_empty() {
@@ -141,7 +182,7 @@ impl Record {
             problems.push(Finding::coded(
                 Code::OffsiteSurplus,
                 format!(
-                    "S3 holds many snapshots of server {server} from before restores or resets, which retention skips"
+                    "the destination holds many snapshots of server {server} from before restores or resets, which retention skips"
                 ),
                 "if you no longer need the oldest, run on that server",
             )

@@ -1,67 +1,29 @@
 //! The task that uploads scheduled snapshots. It is separate from the one that writes them, so that storage that hangs delays no
 //! local snapshot.
 
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::clock;
-use coracle_common::findings::{Code, Finding};
-use coracle_common::status::snapshots::Snapshot;
+use coracle_common::findings::{Code, Finding, Severity};
 use jiff::Timestamp;
 use tokio::sync::watch;
 
+use super::folder::Folder;
 use super::options::{Key, Options, PASSPHRASE};
-use super::source::Staging;
-use super::{Offsite, catalog, record};
-use crate::Server;
+use super::record::one_line;
+use super::{Offsite, catalog, record, seal};
 use crate::retention::{self, Policy};
-use crate::snapshots::{self, Task};
+use crate::snapshots::Task;
 
 /// After a failed upload; the first delay also lets a server that has just started catch up with its cluster.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(3600));
 
-impl Offsite {
-    /// [`Offsite::upload`], with the result recorded for `coracle status` unless flags have changed the destination or the passphrase.
-    ///
-    /// # Errors
-    /// As [`Offsite::upload`].
-    pub async fn upload_and_record(&self, file: &Path) -> anyhow::Result<Snapshot> {
-        let uploaded = Box::pin(self.upload(file)).await;
-        if self.is_regular() {
-            record_upload(self.server()?, &uploaded).await;
-        }
-        uploaded
-    }
-}
-
-async fn record_upload(server: &Server, uploaded: &anyhow::Result<Snapshot>) {
-    let (copy, failure) = (uploaded.as_ref().ok().cloned(), uploaded.as_ref().err().map(one_line));
-    match (&copy, &failure) {
-        (Some(copy), _) => tracing::info!(url = %copy.path.display(), bytes = copy.size, "snapshot uploaded"),
-        (None, error) => tracing::warn!(error = error.as_deref(), "failed to upload a snapshot"),
-    }
-    record::update(server, move |record| {
-        record.last_good = copy.or(record.last_good.take());
-        record.failure = failure;
-    })
-    .await;
-}
-
-fn one_line(error: &anyhow::Error) -> String {
-    format!("{error:#}").replacen(":\n  ", ": ", 1).replace("\n  ", "; ")
-}
-
 fn warnings(options: &Options) -> Vec<Finding> {
     let mut warnings = Vec::new();
-    if !options.has_passphrase() {
-        warnings.push(Finding::coded(
-            Code::OffsiteWithoutKey,
-            "snapshots go to S3 without the cluster key, which a restore on a new machine needs",
-            format!("set snapshot-passphrase-file or {PASSPHRASE}, restart, and keep the passphrase elsewhere"),
-        ));
-    }
-    if options.get(Key::ConfigSecret).is_some() && options.secret_name().is_none() {
+    if options.get(Key::ConfigSecret).is_some() && options.secret_name().is_none() && options.destination.is_none() {
         warnings.push(Finding::coded(
             Code::OffsiteSecretIgnored,
             "snapshot-s3-config-secret is ignored because snapshot-s3-bucket is set",
@@ -71,9 +33,37 @@ fn warnings(options: &Options) -> Vec<Finding> {
     warnings
 }
 
+/// What a user must keep who has set no passphrase.
+fn token_finding(offsite: &Offsite) -> Option<Finding> {
+    let token = offsite.secret().ok().filter(|secret| secret.is_token)?;
+    let remedy = format!("set snapshot-passphrase-file or {PASSPHRASE}, and restart");
+    if seal::check_strength(&token.text).is_err() {
+        let what = "backups are sealed with the server token, which is short enough to be guessed from a copy";
+        return Some(Finding::coded(Code::OffsiteWithoutKey, what, remedy));
+    }
+    let path = offsite.contents.data_dir.join("server/token");
+    let remedy =
+        format!("keep a copy of {} outside the cluster, also after each rotation; or {remedy}", path.display());
+    let what = "backups are sealed with the server token, which a recovery on a new machine needs";
+    Some(Finding::coded(Code::OffsiteWithoutKey, what, remedy).with_severity(Severity::Advice))
+}
+
+/// A folder that the user has named, and that would be lost together with this server's disk.
+async fn disk_finding(offsite: &Offsite) -> Option<Finding> {
+    let (folder, data_dir) = (Folder(offsite.configured.folder()?.to_owned()), offsite.contents.data_dir.clone());
+    if folder.enclosing_repository().is_some() {
+        return None;
+    }
+    let what = format!("{} is on the file system of the data directory, and is lost with it", folder.0.display());
+    let is_same = move || Some(folder.0.metadata().ok()?.dev() == data_dir.metadata().ok()?.dev());
+    let finding =
+        Finding::coded(Code::OffsiteSameDisk, what, "mount another disk or a network share there, and restart");
+    coracle_tasks::spawn_blocking(is_same).await.ok()??.then(|| finding.with_severity(Severity::Advice))
+}
+
 /// Uploads each file that `scheduled` announces, or a new snapshot in place of one that failed; returns at once if uploads are disabled.
 pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<Option<PathBuf>>) {
-    let Task { server, settings, resolv_conf, .. } = task;
+    let Task { server, settings, offsite, .. } = task;
     let options = &settings.s3;
     if !options.is_enabled() {
         return record::disable(server, options.enabled.is_some()).await;
@@ -81,7 +71,7 @@ pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<Option<PathB
     let (schedule, warnings) = (settings.schedule.clone(), warnings(options));
     let invalid = options.check().err().as_ref().map(one_line);
     for text in warnings.iter().map(|warning| &warning.what).chain(&invalid) {
-        tracing::warn!(problem = text, "the S3 settings need attention");
+        tracing::warn!(problem = text, "the backup settings need attention");
     }
     let secret = options.secret_name().map(str::to_owned);
     let record = record::update(server, move |record| {
@@ -96,10 +86,18 @@ pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<Option<PathB
     }
     // A machine that was off at the scheduled time, or restarted with corrected settings, does not wait for the next one.
     let mut is_pending = record.next_due().is_some_and(|(due, _)| due < Timestamp::now() || record.failure.is_some());
-    let offsite = Offsite::of_server(server.clone(), options.clone(), Options::default(), resolv_conf.clone());
+    let findings: Vec<Finding> = token_finding(offsite).into_iter().chain(disk_finding(offsite).await).collect();
+    record::update(server, move |record| record.warnings.extend(findings)).await;
+    if !server.is_drill()
+        && options.folder().is_some()
+        && let Err(error) = offsite.prepare_folder().await
+    {
+        record::note_upload(server, &Err(error)).await;
+        is_pending = true;
+    }
     if !is_pending && record.next_due().is_some() {
         // The upload decides what is reported, because a key that may write but not list is valid.
-        is_pending = Box::pin(fails_access_check(&offsite)).await;
+        is_pending = Box::pin(fails_access_check(offsite)).await;
     }
     let mut retry = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
     let mut is_paused = false;
@@ -113,7 +111,7 @@ pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<Option<PathB
             () = tokio::time::sleep(delay), if is_pending => None,
             () = retention::clock_trusted(), if is_paused && !is_pending => {
                 is_paused = false;
-                Box::pin(prune(&offsite, task)).await;
+                Box::pin(prune(offsite, task)).await;
                 continue;
             }
         };
@@ -124,14 +122,14 @@ pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<Option<PathB
         }
         let uploaded = match file {
             Some(file) => Box::pin(offsite.upload(&file)).await,
-            None => Box::pin(upload_new(&offsite, task)).await,
+            // A retry takes a new snapshot, because the cluster key may have changed.
+            None => Box::pin(offsite.take(&settings.name)).await,
         };
-        record_upload(server, &uploaded).await;
         is_pending = uploaded.is_err();
         if uploaded.is_ok() {
             retry.reset();
             is_paused = !clock::is_trusted();
-            Box::pin(prune(&offsite, task)).await;
+            Box::pin(prune(offsite, task)).await;
         }
     }
 }
@@ -144,16 +142,7 @@ async fn prune(offsite: &Offsite, Task { server, settings, .. }: &Task) {
 
 /// Whether a listing fails. Settings that cannot be used at all, such as a missing Secret, are reported without a request.
 async fn fails_access_check(offsite: &Offsite) -> bool {
-    let Ok(bucket) = offsite.bucket() else { return false };
+    let Ok(bucket) = offsite.storage() else { return false };
     let checked = bucket.check_access().await;
     checked.inspect_err(|error| tracing::warn!(%error, "failed to list the S3 folder; testing with an upload")).is_err()
-}
-
-/// A retry uploads a new snapshot, because the cluster key may have changed. It is temporary, so that it displaces no local one.
-async fn upload_new(offsite: &Offsite, task: &Task) -> anyhow::Result<Snapshot> {
-    // Invalid settings are not worth writing a snapshot.
-    offsite.bucket()?;
-    let staging = Staging::new(&task.data_dir)?;
-    let snapshot = snapshots::write(&task.server, staging.dir(), &task.settings.name).await?;
-    offsite.upload(&snapshot.path).await
 }

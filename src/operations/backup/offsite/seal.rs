@@ -42,7 +42,10 @@ pub(super) enum SealError {
          /dev/urandom | base64`"
     )]
     ShortPassphrase,
-    #[error("the passphrase is wrong; use the one that was configured when the snapshot was uploaded")]
+    #[error(
+        "the passphrase is wrong; use the one that was configured when the snapshot was uploaded, or if there was none, \
+         the server token of that time"
+    )]
     WrongPassphrase,
     #[error("it is damaged or truncated")]
     Damaged,
@@ -97,7 +100,6 @@ pub(super) struct Sealer<R> {
 impl<R: Read> Sealer<R> {
     /// Blocks while it derives the key.
     pub(super) fn new(passphrase: &str, iterations: u32, cluster_key: &str, snapshot: R) -> Result<Self, SealError> {
-        check_strength(passphrase)?;
         let mut salt = [0; SALT];
         SystemRandom::new().fill(&mut salt).map_err(|_| SealError::Crypto)?;
         let key = derive_key(passphrase, iterations, &salt)?;
@@ -188,7 +190,7 @@ mod tests {
             assert!(matches!(open("another passphrase", &sealed[..], io::sink()), Err(SealError::WrongPassphrase)));
         }
         assert_ne!(sealed(b"x")[HEADER..], sealed(b"x")[HEADER..]);
-        assert!(matches!(Sealer::new("short", 2, "", io::empty()), Err(SealError::ShortPassphrase)));
+        assert!(matches!(check_strength("short"), Err(SealError::ShortPassphrase)));
     }
 
     #[test]

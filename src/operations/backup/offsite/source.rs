@@ -4,15 +4,24 @@ use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, bail};
+use coracle_auth::pki::{CLUSTER_KEY, ClusterKey};
+use coracle_volume_types::Repository;
 
-use super::bucket::Bucket;
+use super::destination::{Destination, IN_REPOSITORY, SCHEME};
+use super::files::Files;
+use super::folder::Folder;
+use super::index::Kind;
 use super::name::CopyName;
-use super::options::{Key, PASSPHRASE};
-use super::{Offsite, newest, seal};
+use super::options::PASSPHRASE;
+use super::point::Point;
+use super::seal::SealError;
+use super::secret::Secret;
+use super::storage::Storage;
+use super::{Offsite, keys, newest, seal, upload};
 
-const SCHEME: &str = "s3://";
 /// Below the data directory; removed at every start.
 const STAGING: &str = "server/staging";
 
@@ -61,24 +70,94 @@ pub struct Fetched {
     pub cluster_key: Option<String>,
     /// Holds the file, if it is temporary.
     pub staging: Option<Staging>,
+    /// What has opened it, if it was sealed.
+    pub secret: Option<Secret>,
+    /// Its folder, and its name there.
+    place: (Arc<dyn Storage>, String),
+    offsite: Option<Box<Offsite>>,
 }
 
 impl Fetched {
     /// A local file that is not sealed.
     pub fn plain(file: &Path) -> Fetched {
-        Fetched { origin: file.display().to_string(), file: file.to_owned(), cluster_key: None, staging: None }
+        let (origin, (folder, name)) = (file.display().to_string(), split(file));
+        let (file, place) = (file.to_owned(), (Arc::new(folder) as Arc<dyn Storage>, name));
+        Fetched { origin, file, cluster_key: None, staging: None, secret: None, place, offsite: None }
+    }
+
+    /// The files that belong to it, without purged images. `None` if its folder has no index for it, or if it is not sealed and the key
+    /// in `data_dir` does not open it.
+    ///
+    /// # Errors
+    /// The snapshot or the index cannot be read.
+    pub async fn point(&self, data_dir: &Path) -> anyhow::Result<Option<Point>> {
+        let (file, carried, path) = (self.file.clone(), self.cluster_key.clone(), data_dir.join(CLUSTER_KEY));
+        let scanned = coracle_tasks::spawn_blocking(move || {
+            let key = match carried {
+                Some(text) => Some(ClusterKey::parse(&file, &text)?),
+                None => ClusterKey::load(&path)?,
+            };
+            let Some(key) = key else { return Ok(None) };
+            anyhow::Ok(keys::scan(&file, &key)?.map(|scanned| Arc::new(scanned.keys)))
+        });
+        let Some(keys) = scanned.await?? else { return Ok(None) };
+        let files = Files { storage: self.place.0.clone(), keys };
+        let Some(mut index) = files.read_index(&self.place.1).await? else { return Ok(None) };
+        if let Some(offsite) = &self.offsite {
+            let purged = offsite.purged().await?;
+            index.files.retain(|file| file.kind != Kind::Pushed || purged.binary_search(&file.name).is_err());
+        }
+        Ok(Some(Point { index, files }))
+    }
+
+    /// Gives a data directory the pushed images that it lacks, and returns what has failed.
+    pub async fn restore_images(&self, data_dir: &Path) -> Vec<String> {
+        match Box::pin(self.point(data_dir)).await {
+            Ok(Some(point)) => upload::abridged(Box::pin(point.unpack(Kind::Pushed, data_dir)).await.failures),
+            Ok(None) => Vec::new(),
+            Err(error) => vec![format!("restore the pushed images: {error:#}")],
+        }
+    }
+
+    /// The repository of volume backups beside it. Blocks.
+    pub fn volume_repository(&self) -> Option<Repository> {
+        let offsite = self.offsite.as_ref()?;
+        let secret = self.secret.clone().or_else(|| offsite.secret().ok())?;
+        match Destination::parse(&self.place.0.url("")).ok()? {
+            Destination::Folder(path) => {
+                let repository = Folder(path).repository();
+                let folder = repository.to_str().filter(|_| repository.join("config").exists())?;
+                offsite.repository_with(Some(folder), &secret).ok()
+            }
+            bucket => offsite.at(bucket).repository_with(None, &secret).ok(),
+        }
     }
 }
 
+/// The folder of a file, and its name.
+pub(super) fn split(file: &Path) -> (Folder, String) {
+    let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+    let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    (Folder(file.parent().unwrap_or(&file).to_owned()), name)
+}
+
 impl Offsite {
-    /// Whether [`Offsite::fetch`] looks for `source` in S3: a URL, or as in k3s the name of a snapshot that is no local file.
+    /// Whether [`Offsite::fetch`] looks for `source` at a destination: a URL, a folder, or as in k3s the name of a snapshot that is no
+    /// local file.
     fn is_remote(&self, source: &str) -> bool {
-        source.starts_with(SCHEME) || (self.is_enabled() && !source.contains('/') && !self.is_file(source))
+        if self.exists(source) {
+            return Path::new(source).is_dir();
+        }
+        source.starts_with(SCHEME) || (self.is_enabled() && !source.contains('/'))
     }
 
     /// A relative path is not meant for the working directory of a server.
-    fn is_file(&self, source: &str) -> bool {
+    fn exists(&self, source: &str) -> bool {
         (self.server.is_none() || source.starts_with('/')) && Path::new(source).exists()
+    }
+
+    fn at(&self, destination: Destination) -> Offsite {
+        Offsite { flags: self.flags.clone().at(destination), ..self.clone() }
     }
 
     /// Provides a local file, an object, or the newest copy in a folder.
@@ -86,72 +165,108 @@ impl Offsite {
     /// # Errors
     /// It does not exist, is not a snapshot, or cannot be decrypted.
     pub async fn fetch(&self, source: &str, data_dir: &Path) -> anyhow::Result<Fetched> {
-        let mut fetched = Fetched::plain(source.as_ref());
+        // A share that hangs must do so here, and not on an async worker.
+        let path = PathBuf::from(source);
+        drop(coracle_tasks::spawn_blocking(move || path.metadata()).await);
+        let mut fetched = Fetched { offsite: Some(Box::new(self.clone())), ..Fetched::plain(source.as_ref()) };
         if self.is_remote(source) {
-            let (bucket, name) = self.locate(source).await?;
+            let (storage, name) = Box::pin(self.locate(source)).await?;
             let staging = Staging::new(data_dir)?;
-            (fetched.origin, fetched.file) = (bucket.url(&name), staging.dir().join("download"));
-            bucket.download(&name, &fetched.file).await?;
-            fetched.staging = Some(staging);
-        } else if !self.is_file(source) {
+            (fetched.origin, fetched.file) = (storage.url(&name), staging.dir().join("download"));
+            storage.download(&name, &fetched.file).await?;
+            (fetched.staging, fetched.place) = (Some(staging), (storage, name));
+        } else if !self.exists(source) {
             bail!(
-                "{source}: no such file; expected a snapshot file, a name from `coracle snapshot ls`, or s3://BUCKET/FOLDER/NAME"
+                "{source}: no such file; expected a snapshot file, a folder, a name from `coracle snapshot ls`, or s3://BUCKET/FOLDER/NAME"
             );
         }
         let origin = format!("open {}", fetched.origin);
         if is_sealed(&fetched.file).context(origin.clone())? {
-            let passphrase = self.passphrase()?.with_context(|| {
-                format!("{origin}: it is sealed with a passphrase; pass --passphrase-file FILE or set {PASSPHRASE}")
-            })?;
-            let staging = Staging::new(data_dir)?;
-            let (sealed, plain) = (fetched.file, staging.dir().join("snapshot"));
-            fetched.file = plain.clone();
-            let opened = coracle_tasks::spawn_blocking(move || {
-                let output = File::options().write(true).create_new(true).mode(0o600).open(plain)?;
-                seal::open(&passphrase, File::open(sealed)?, output)
-            });
-            fetched.cluster_key = Some(opened.await?.context(origin)?);
-            fetched.staging = Some(staging);
+            Box::pin(self.unseal(&mut fetched, data_dir)).await.context(origin)?;
         }
         Ok(fetched)
     }
 
+    async fn unseal(&self, fetched: &mut Fetched, data_dir: &Path) -> anyhow::Result<()> {
+        let (given, staging) = (self.given_secrets()?, Staging::new(data_dir)?);
+        let (has_given, plain) = (!given.is_empty(), staging.dir().join("snapshot"));
+        let mut opened = open_with(given, &fetched.file, &plain).await?;
+        if opened.is_none() {
+            let known = self.known_tokens(fetched.place.0.as_ref(), &fetched.place.1, data_dir).await;
+            opened = open_with(known, &fetched.file, &plain).await?;
+        }
+        let (secret, cluster_key) = match opened {
+            Some(opened) => opened,
+            None if has_given => bail!(SealError::WrongPassphrase),
+            None => bail!(
+                "it is sealed; pass --passphrase-file FILE or set {PASSPHRASE}, with the passphrase or, if the cluster had \
+                 none, with its server token"
+            ),
+        };
+        (fetched.secret, fetched.cluster_key) = (Some(secret), Some(cluster_key));
+        (fetched.file, fetched.staging) = (plain, Some(staging));
+        Ok(())
+    }
+
     /// The folder and the name of the object that `source` stands for.
-    async fn locate(&self, source: &str) -> anyhow::Result<(Bucket, String)> {
+    async fn locate(&self, source: &str) -> anyhow::Result<(Arc<dyn Storage>, String)> {
+        if self.exists(source) {
+            let path = Path::new(source).canonicalize()?;
+            for folder in [path.clone(), path.join(IN_REPOSITORY)].map(Folder) {
+                if let Some(found) = choose(&folder, "").await? {
+                    return Ok((Arc::new(folder), found));
+                }
+            }
+            bail!("{source} holds no sealed snapshots of Coracle; check that it is mounted, or name a snapshot file");
+        }
         let Some(rest) = source.strip_prefix(SCHEME) else {
-            let bucket = self.bucket()?;
-            let found = choose(&bucket, source).await?;
-            return Ok((bucket, found.unwrap_or_else(|| source.to_owned())));
+            let storage = self.storage()?;
+            let found = choose(storage.as_ref(), source).await?;
+            return Ok((storage, found.unwrap_or_else(|| source.to_owned())));
         };
-        let (bucket_name, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let open = |folder: &str| {
-            let mut located = self.clone();
-            located.flags.values.extend([(Key::Bucket, bucket_name.to_owned()), (Key::Folder, format!("/{folder}"))]);
-            located.bucket()
-        };
+        let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let open = |folder: &str| self.at(Destination::S3 { bucket: bucket.into(), folder: folder.into() }).storage();
         let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
-        let bucket = open(folder)?;
+        let storage = open(folder)?;
         // A full name needs no permission to list.
         if CopyName::parse(name).is_some() {
-            return Ok((bucket, name.to_owned()));
+            return Ok((storage, name.to_owned()));
         }
-        if let Some(found) = choose(&bucket, name).await? {
-            return Ok((bucket, found));
+        if let Some(found) = choose(storage.as_ref(), name).await? {
+            return Ok((storage, found));
         }
         if name.is_empty() {
             bail!("{source} holds no snapshots of Coracle");
         }
         // A folder without its final slash, or else an object under a name of the user's choice.
         let inner = open(path)?;
-        Ok(match choose(&inner, "").await? {
-            Some(found) => (inner, found),
-            None => (bucket, name.to_owned()),
-        })
+        let found = choose(inner.as_ref(), "").await?;
+        Ok(found.map_or_else(|| (storage, name.to_owned()), |found| (inner, found)))
     }
 }
 
+/// Decrypts a copy with the first secret that fits, and returns that and the text of the cluster key.
+async fn open_with(secrets: Vec<Secret>, sealed: &Path, plain: &Path) -> anyhow::Result<Option<(Secret, String)>> {
+    let (sealed, plain) = (sealed.to_owned(), plain.to_owned());
+    let opened = coracle_tasks::spawn_blocking(move || {
+        for mut secret in secrets {
+            let output = File::options().write(true).create(true).truncate(true).mode(0o600).open(&plain)?;
+            let key = match seal::open(&secret.text, File::open(&sealed)?, output) {
+                Err(SealError::WrongPassphrase) => continue,
+                opened => opened?,
+            };
+            // The short form of a token looks like a passphrase.
+            let scan = || keys::scan(&plain, &ClusterKey::parse(&plain, &key).ok()?).ok()?;
+            secret.is_token = secret.is_token || scan().is_some_and(|scanned| scanned.token == secret.text);
+            return Ok(Some((secret, key)));
+        }
+        anyhow::Ok(None)
+    });
+    opened.await?
+}
+
 /// The newest copy with this name, or with an empty one the newest of all.
-async fn choose(bucket: &Bucket, wanted: &str) -> anyhow::Result<Option<String>> {
+async fn choose(bucket: &dyn Storage, wanted: &str) -> anyhow::Result<Option<String>> {
     let mut copies = bucket.list(wanted.strip_suffix(".snapshot").unwrap_or(wanted)).await?;
     copies.retain(|copy| wanted.is_empty() || copy.name.matches(wanted));
     let mut names = copies.iter().rev().map(|copy| &copy.name);

@@ -162,7 +162,7 @@ fn is_plain(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'))
 }
 
-fn bucket(text: &str) -> Result<String, String> {
+pub(super) fn bucket(text: &str) -> Result<String, String> {
     let expected = "expected only the name of the bucket, such as \"backups\"; a path belongs in snapshot-s3-folder";
     if is_plain(text) { Ok(text.to_owned()) } else { Err(expected.to_owned()) }
 }
@@ -176,7 +176,7 @@ pub(super) fn region(text: &str) -> Result<String, String> {
     if is_plain(text) { Ok(text.to_owned()) } else { Err("expected a region such as \"eu-central-1\"".to_owned()) }
 }
 
-fn folder(text: &str) -> Result<String, String> {
+pub(super) fn folder(text: &str) -> Result<String, String> {
     let segments = text.split('/').filter(|segment| !matches!(*segment, "" | "."));
     if text.len() > 512 || text.contains(char::is_control) || segments.clone().any(|segment| segment == "..") {
         return Err("expected a path of at most 512 bytes without \"..\", such as \"clusters/one\"".to_owned());

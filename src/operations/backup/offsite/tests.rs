@@ -2,6 +2,8 @@
 #![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 
 use std::convert::Infallible;
+use std::io::Read;
+use std::path::Path;
 use std::sync::Arc;
 
 use base64::{Engine, engine::general_purpose::STANDARD};

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU32;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use coracle_auth::jwt;
 use coracle_http::tls::{self, Trust};
 use coracle_volume_types::Repository;
@@ -10,12 +10,12 @@ use parking_lot::Mutex;
 use ring::pbkdf2;
 
 use super::credentials::Credentials;
-use super::options::{ACCESS_KEY, Key, PASSPHRASE, SECRET_KEY, SESSION_TOKEN};
+use super::destination::VOLUMES;
+use super::options::{ACCESS_KEY, Key, SECRET_KEY, SESSION_TOKEN};
+use super::secret::Secret;
 use super::target::Target;
 use super::{Offsite, seal};
 
-/// Below the folder of the snapshots.
-const FOLDER: &str = "volumes";
 /// The salt and the iterations of the password, which the manual gives for plain restic.
 const DERIVATION: (&[u8], NonZeroU32) = (b"coracle-volumes", NonZeroU32::new(600_000).unwrap());
 
@@ -23,10 +23,14 @@ impl Offsite {
     /// That in a `folder` of the nodes, or else in the bucket. Blocks.
     ///
     /// # Errors
-    /// There is no passphrase, or the settings are invalid or beyond restic.
+    /// The settings are invalid or beyond restic.
     pub fn volume_repository(&self, folder: Option<&str>) -> anyhow::Result<Repository> {
+        self.repository_with(folder, &self.secret()?)
+    }
+
+    pub(super) fn repository_with(&self, folder: Option<&str>, secret: &Secret) -> anyhow::Result<Repository> {
         let (mut repository, roots) = self.describe_repository(folder)?;
-        repository.password = password(&repository.password);
+        repository.password = password(&secret.text);
         if let Some(Trust::SystemAnd(own)) = roots {
             // restic's option replaces the roots of its image, and those of this machine are the ones that snapshots trust.
             repository.roots =
@@ -40,29 +44,22 @@ impl Offsite {
     /// # Errors
     /// As that.
     pub fn check_volume_repository(&self, folder: Option<&str>) -> anyhow::Result<()> {
+        self.passphrase()?.map_or(Ok(()), |text| seal::check_strength(&text))?;
         let is_unreadable = self.server.is_none() && self.configured.secret_name().is_some();
         self.describe_repository(folder.or(is_unreadable.then_some("/"))).map(drop)
     }
 
-    /// That beside the copy with this URL.
-    pub fn volume_repository_beside(&self, url: &str) -> Option<Repository> {
-        let (bucket, path) = url.strip_prefix("s3://")?.split_once('/')?;
-        let (mut located, folder) = (self.clone(), path.rsplit_once('/').map_or("", |(folder, _)| folder));
-        located.flags.values.extend([(Key::Bucket, bucket.to_owned()), (Key::Folder, format!("/{folder}"))]);
-        located.volume_repository(None).ok()
+    /// Whether the bucket has a repository of volume backups.
+    ///
+    /// # Errors
+    /// The settings are invalid, or the request fails.
+    pub async fn has_volume_repository(&self) -> anyhow::Result<bool> {
+        Ok(!self.storage()?.objects(&format!("{VOLUMES}/config")).await?.is_empty())
     }
 
-    /// With the passphrase for its password, and without its roots.
+    /// Without its password and its roots.
     fn describe_repository(&self, folder: Option<&str>) -> anyhow::Result<(Repository, Option<Trust>)> {
-        let passphrase = self.passphrase()?;
-        let passphrase = passphrase
-            .with_context(|| format!("--volume-backup: requires snapshot-passphrase-file or {PASSPHRASE}"))?;
-        seal::check_strength(&passphrase)?;
-        let mut repository = Repository {
-            location: folder.unwrap_or_default().to_owned(),
-            password: passphrase,
-            ..Repository::default()
-        };
+        let mut repository = Repository { location: folder.unwrap_or_default().to_owned(), ..Repository::default() };
         if folder.is_some() {
             return Ok((repository, None));
         }
@@ -79,7 +76,7 @@ impl Offsite {
         } else {
             service
         };
-        repository.location = format!("s3:{service}/{bucket}/{folder}{FOLDER}");
+        repository.location = format!("s3:{service}/{bucket}/{folder}{VOLUMES}");
         repository.options.push(format!("s3.bucket-lookup={}", if is_virtual_hosted { "dns" } else { "path" }));
         for (key, name) in [(Key::Region, "region"), (Key::StorageClass, "storage-class")] {
             repository.options.extend(options.get(key).map(|value| format!("s3.{name}={value}")));
@@ -120,7 +117,7 @@ fn password(passphrase: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::options::Options;
+    use super::super::options::{Options, PASSPHRASE};
     use super::*;
 
     fn repository(values: &[(Key, &str)], passphrase: &str) -> anyhow::Result<Repository> {
@@ -150,7 +147,7 @@ mod tests {
     #[test]
     fn what_restic_cannot_do_is_refused() {
         for (values, passphrase, cause) in [
-            (&[][..], "", "snapshot-passphrase-file"),
+            (&[][..], "short", "fewer than 12"),
             (&[(Key::Sse, "AES256")], "twelve letters", "default encryption"),
             (&[(Key::StorageClass, "GLACIER")], "twelve letters", "use GLACIER_IR"),
         ] {

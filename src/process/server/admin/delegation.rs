@@ -42,7 +42,7 @@ pub(super) fn of_local(settings: &Settings, request: &SnapshotRequest) -> Option
 }
 
 pub(super) fn of_offsite(settings: &Settings, request: &OffsiteRequest) -> Option<Reserved> {
-    let Options { enabled: _, values, passphrase_file, environment } = &request.flags;
+    let Options { enabled: _, destination, values, passphrase_file, environment } = &request.flags;
     for (key, value) in values {
         let is_allowed = match key {
             Key::Retention | Key::Timeout => true,
@@ -57,8 +57,10 @@ pub(super) fn of_offsite(settings: &Settings, request: &OffsiteRequest) -> Optio
         |file: &Path| (file.parent() != Some(settings.dir.as_path())).then(|| Reserved::Source(file.to_owned()));
     match &request.operation {
         _ if passphrase_file.is_some() => Some(Reserved::Flag("passphraseFile".to_owned())),
+        _ if destination.is_some() => Some(Reserved::Flag("destination".to_owned())),
         _ if !environment.is_empty() => Some(Reserved::Flag("environment".to_owned())),
         Operation::List | Operation::Prune { .. } | Operation::Delete(_) => None,
+        Operation::Coverage | Operation::Take | Operation::Check => None,
         Operation::Upload(file) => elsewhere(file),
         Operation::Verify { source, key_file: None } => elsewhere(Path::new(source)).filter(|_| source.contains('/')),
         Operation::Verify { .. } | Operation::Restore(_) | Operation::RestoreOnce(_) => Some(Reserved::Operation),

@@ -4,14 +4,16 @@
 //! on, and then an [`Outcome`].
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
-use coracle_backup::offsite::Offsite;
+use coracle_backup::offsite::contents::{Contents, Source};
 use coracle_backup::offsite::options::Options;
 use coracle_backup::offsite::record::own_view;
+use coracle_backup::offsite::{Offsite, Uploaded};
 use coracle_backup::retention::Policy;
 use coracle_common::endpoint::Endpoint;
 use coracle_common::routes;
@@ -22,10 +24,10 @@ use futures::FutureExt;
 use http::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
 
-use super::Admin;
+use super::{Admin, backup_check, coverage};
 use crate::cluster::Cluster;
 use crate::recovery::{survey, verify};
-use crate::{RestartAction, encryption, reset};
+use crate::{RestartAction, Settings, encryption, reset};
 
 /// None from a server that does not upload.
 pub(crate) const VIEW: Endpoint<(), Option<OffsiteView>> = Endpoint::new(routes::PEER_OFFSITE);
@@ -55,7 +57,7 @@ pub enum Operation {
     /// List the copies.
     #[default]
     List,
-    /// Upload this snapshot.
+    /// Take a recovery point with this snapshot, and copy the pushed images beside it; the result is a list of [`Uploaded`].
     Upload(PathBuf),
     /// Delete this server's older copies.
     Prune {
@@ -70,6 +72,12 @@ pub enum Operation {
     Restore(String),
     /// The same, unless another server has just restored it; then the result is empty.
     RestoreOnce(String),
+    /// Report what the backups cover; the result is a [`coverage::Report`].
+    Coverage,
+    /// Take a recovery point without a local snapshot; the result is an [`Uploaded`].
+    Take,
+    /// Check the newest point of the configured destination; the result is a [`backup_check::Proof`].
+    Check,
     /// Verify a snapshot; the result is a [`verify::Verified`].
     Verify {
         /// A URL, name or absolute path.
@@ -77,6 +85,46 @@ pub enum Operation {
         /// The key to test.
         key_file: Option<PathBuf>,
     },
+}
+
+impl Admin {
+    /// The destination of this server, with the flags of a command.
+    pub(crate) fn offsite(&self, flags: Options) -> Offsite {
+        of_server(&self.cluster, &self.settings, flags, Some(crate::saved_images::source(self)))
+    }
+}
+
+/// `source` contributes the files of nodes.
+pub(crate) fn of_server(
+    cluster: &Cluster,
+    settings: &Settings,
+    flags: Options,
+    source: Option<Arc<dyn Source>>,
+) -> Offsite {
+    let contents = Contents {
+        data_dir: settings.data_dir.clone(),
+        snapshot_dir: settings.snapshots.dir.clone(),
+        settings: settings.snapshots.recorded.clone(),
+        audit_log: settings.audit.as_ref().and_then(|audit| audit.log.as_ref()?.path.clone()),
+        is_witness: settings.is_witness,
+        source,
+    };
+    let (configured, resolv_conf) = (settings.snapshots.s3.clone(), settings.node.resolv_conf.clone());
+    Offsite::of_server(cluster.for_backup(), configured, flags, resolv_conf).with_contents(contents)
+}
+
+/// The first entry is the local snapshot if images are missing beside it.
+async fn upload(offsite: Offsite, file: PathBuf) -> anyhow::Result<Vec<Uploaded>> {
+    let (omitted, mut all) = (offsite.copy_images(&file).await, Vec::new());
+    if !omitted.is_empty()
+        && let Some(copy) = coracle_backup::snapshots::describe(&file)
+    {
+        all.push(Uploaded { copy, omitted, is_sealed_with_token: false, totals: Default::default() });
+    }
+    if offsite.is_enabled() {
+        all.push(offsite.upload(&file).await?);
+    }
+    Ok(all)
 }
 
 /// Runs the operation for as long as the client waits.
@@ -97,23 +145,32 @@ pub(super) fn respond_to(admin: &Admin, request: OffsiteRequest) -> Response<Bod
 }
 
 async fn run(admin: Admin, request: OffsiteRequest) -> anyhow::Result<serde_json::Value> {
-    let (settings, resolv_conf) = (&admin.settings.snapshots, admin.settings.node.resolv_conf.clone());
-    let offsite = Offsite::of_server(admin.cluster.for_backup(), settings.s3.clone(), request.flags, resolv_conf);
+    let (settings, offsite) = (&admin.settings.snapshots, admin.offsite(request.flags));
     let copies = match request.operation {
         Operation::Restore(source) => restore(&admin, &offsite, &source, true).await,
         Operation::RestoreOnce(source) => restore(&admin, &offsite, &source, false).await,
         Operation::Verify { source, key_file } => {
             let data_dir = admin.settings.data_dir.clone();
-            let fetched = offsite.fetch(&source, &data_dir).await?;
+            let fetched = offsite.with_cluster_key(key_file.clone()).fetch(&source, &data_dir).await?;
             let verify = move || verify::verify(&fetched, key_file.as_deref(), &data_dir);
             return Ok(serde_json::to_value(coracle_tasks::spawn_blocking(verify).await??)?);
         }
-        _ if !offsite.is_enabled() => Ok(Vec::new()),
-        Operation::List => offsite.list().await,
         // In a task: a cancelled multipart upload would leave its parts in the bucket.
         Operation::Upload(file) => {
-            Ok(vec![coracle_tasks::spawn(async move { offsite.upload_and_record(&file).await }).await??])
+            return Ok(serde_json::to_value(coracle_tasks::spawn(upload(offsite, file)).await??)?);
         }
+        Operation::Coverage => return Ok(serde_json::to_value(Box::pin(coverage::report(&admin)).await?)?),
+        _ if !offsite.is_enabled() => Ok(Vec::new()),
+        Operation::Take => {
+            let taken = coracle_tasks::spawn(async move { offsite.take(coracle_backup::snapshots::ON_DEMAND).await });
+            return Ok(serde_json::to_value(taken.await??)?);
+        }
+        Operation::Check => {
+            return Ok(serde_json::to_value(
+                Box::pin(backup_check::check(&admin, backup_check::Cause::Command)).await?,
+            )?);
+        }
+        Operation::List => offsite.list().await,
         Operation::Prune { name, keep } => {
             offsite.prune(name.as_deref().unwrap_or(&settings.name), keep, Policy::exactly(settings.retention)).await
         }
@@ -126,7 +183,8 @@ async fn restore(admin: &Admin, offsite: &Offsite, source: &str, force: bool) ->
     let data_dir = admin.settings.data_dir.clone();
     coracle_node::restart::check().await.context("the server keeps running")?;
     let fetched = offsite.fetch(source, &data_dir).await?;
-    let (key, file, carried) = (admin.cluster.keyring.cluster_key.clone(), fetched.file.clone(), fetched.cluster_key);
+    let (key, file, carried) =
+        (admin.cluster.keyring.cluster_key.clone(), fetched.file.clone(), fetched.cluster_key.clone());
     let checked = coracle_tasks::spawn_blocking(move || {
         encryption::check_snapshot(&data_dir, &key, &file).map_err(|error| {
             match carried.is_some_and(|text| reset::has_later_keys(&data_dir, &key, &text, &file)) {
@@ -141,6 +199,9 @@ async fn restore(admin: &Admin, offsite: &Offsite, source: &str, force: bool) ->
     let size = checked.await?.with_context(|| format!("restore {}", fetched.origin))?;
     if !force && Box::pin(survey::done_elsewhere(&admin.settings.data_dir, Some(&fetched.file))).await.is_some() {
         return Ok(Vec::new());
+    }
+    for failure in fetched.restore_images(&admin.settings.data_dir).await {
+        tracing::warn!(failure, "failed to restore a pushed image");
     }
     tracing::warn!(source = fetched.origin, "restarting with the state of a snapshot");
     if let Some(staging) = fetched.staging {

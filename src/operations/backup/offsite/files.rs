@@ -1,0 +1,271 @@
+//! The files of a cluster's recovery points at one destination.
+//!
+//! ```text
+//! COPY                                  the snapshot, written last
+//! points/CLUSTER/COPY.KEY.index         the index, written first
+//! files/CLUSTER/KEY.CONTENT.NUMBER      a sealed piece of a content
+//! ```
+//! A piece takes one request, and a transfer holds one piece in memory. The last piece of a content is written only after the whole has
+//! been verified, so a content whose pieces all exist is correct.
+
+use std::collections::{HashMap, HashSet};
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use rand::seq::SliceRandom;
+use ring::digest::{self, SHA256};
+
+use super::contents::Contents;
+use super::http::MAX_RESPONSE;
+use super::index::{File, Index, Part};
+use super::keys::{Keys, OVERHEAD};
+use super::storage::Storage;
+
+/// The bytes of a file.
+pub type Stream = BoxStream<'static, io::Result<Bytes>>;
+
+pub(super) const FILES: &str = "files/";
+pub(super) const POINTS: &str = "points/";
+pub(super) const PIECE: u64 = 4 << 20;
+/// Failed requests after which no further files are tried, so that a broken destination does not delay the snapshot.
+const MAX_FAILURES: usize = 3;
+/// How long a source may send nothing.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The sizes of the pieces that a destination has, by name.
+pub(super) type Present = HashMap<String, u64>;
+
+#[derive(Clone)]
+pub(super) struct Files {
+    pub(super) storage: Arc<dyn Storage>,
+    pub(super) keys: Arc<Keys>,
+}
+
+/// Why a file was not sent.
+#[derive(Debug, thiserror::Error)]
+enum SendError {
+    #[error(transparent)]
+    Source(#[from] io::Error),
+    #[error("{0:#}")]
+    Storage(anyhow::Error),
+    #[error("the destination has failed repeatedly")]
+    Skipped,
+}
+
+/// What [`Files::store`] has achieved.
+pub(super) struct Stored {
+    /// The files that the destination lacks, each with the cause.
+    pub(super) failures: Vec<(File, String)>,
+    /// Whether it had to rely on this server's memory of what it has sent.
+    pub(super) is_blind: bool,
+}
+
+impl Files {
+    pub(super) fn points_folder(&self) -> String {
+        format!("{POINTS}{}/", self.keys.cluster)
+    }
+
+    pub(super) fn files_folder(&self) -> String {
+        format!("{FILES}{}/", self.keys.cluster)
+    }
+
+    pub(super) fn index_name(&self, copy: &str) -> String {
+        format!("{}{copy}.{}.index", self.points_folder(), self.keys.id)
+    }
+
+    fn piece_prefix(&self, file: &File, part: &Part) -> String {
+        format!("{}{}.{}.", self.files_folder(), self.keys.id, self.keys.content(file, part))
+    }
+
+    /// The name and the plain size of each piece. An empty part has one.
+    fn pieces(&self, file: &File, part: &Part) -> impl DoubleEndedIterator<Item = (String, u64)> + use<> {
+        let (start, size) = (self.piece_prefix(file, part), part.size);
+        (0..size.div_ceil(PIECE).max(1))
+            .map(move |number| (format!("{start}{number}"), PIECE.min(size - number * PIECE)))
+    }
+
+    pub(super) fn has(&self, present: &Present, file: &File, part: &Part) -> bool {
+        self.pieces(file, part).all(|(name, size)| present.get(&name) == Some(&(size + OVERHEAD)))
+    }
+
+    pub(super) async fn present(&self) -> anyhow::Result<Present> {
+        let objects = self.storage.objects(&self.files_folder()).await?;
+        Ok(objects.into_iter().map(|object| (object.name, object.size)).collect())
+    }
+
+    async fn open(&self, name: &str) -> anyhow::Result<Option<Vec<u8>>> {
+        let Some(sealed) = self.storage.read(name).await? else { return Ok(None) };
+        let (keys, owned) = (self.keys.clone(), name.to_owned());
+        let plain = coracle_tasks::spawn_blocking(move || keys.open(&owned, sealed.into())).await?;
+        plain.map(Some).with_context(|| format!("open {}", self.storage.url(name)))
+    }
+
+    pub(super) async fn read_index(&self, copy: &str) -> anyhow::Result<Option<Index>> {
+        let Some(plain) = self.open(&self.index_name(copy)).await? else { return Ok(None) };
+        serde_json::from_slice(&plain).with_context(|| format!("read the index of {}", self.storage.url(copy)))
+    }
+
+    /// Writes the index of a copy, and then the files that the destination lacks. `sent` is trusted only if it cannot be listed.
+    pub(super) async fn store(
+        &self,
+        copy: &str,
+        index: &Index,
+        contents: &Contents,
+        sent: &[File],
+    ) -> anyhow::Result<Stored> {
+        let name = self.index_name(copy);
+        let sealed = self.keys.seal(&name, serde_json::to_vec(index)?)?;
+        ensure!(sealed.len() <= MAX_RESPONSE, "the list of {} files exceeds {MAX_RESPONSE} bytes", index.files.len());
+        self.storage.write(&name, sealed).await?;
+        let listed = async {
+            self.await_collections(&name, &index.server).await?;
+            self.present().await
+        };
+        let listed = listed.await.inspect_err(|error| tracing::info!(%error, "failed to list the backed-up files"));
+        let mut stored = Stored { failures: Vec::new(), is_blind: listed.is_err() };
+        let mut present = listed.unwrap_or_else(|_| {
+            let pieces = sent.iter().flat_map(|file| file.parts.iter().flat_map(move |part| self.pieces(file, part)));
+            pieces.map(|(name, size)| (name, size + OVERHEAD)).collect()
+        });
+        let mut failed_requests = 0;
+        // Servers on one schedule share the work: each takes the images in another order, and skips what has arrived meanwhile.
+        let (mut images, others): (Vec<&File>, Vec<&File>) = index.files.iter().partition(|it| it.kind.is_addressed());
+        images.shuffle(&mut rand::rng());
+        for file in others.into_iter().chain(images) {
+            let mut offset = 0;
+            for part in &file.parts {
+                let may_list = !stored.is_blind && failed_requests < MAX_FAILURES;
+                if may_list && part.size >= PIECE && !self.has(&present, file, part) {
+                    let arrived = self.storage.objects(&self.piece_prefix(file, part)).await.unwrap_or_default();
+                    present.extend(arrived.into_iter().map(|object| (object.name, object.size)));
+                }
+                let result = if self.has(&present, file, part) {
+                    Ok(())
+                } else if failed_requests == MAX_FAILURES {
+                    Err(SendError::Skipped)
+                } else {
+                    self.send(file, part, offset, contents, &mut present).await
+                };
+                if let Err(error) = result {
+                    failed_requests += usize::from(matches!(error, SendError::Storage(_)));
+                    stored.failures.push((file.clone(), error.to_string()));
+                    break;
+                }
+                offset += part.size;
+            }
+        }
+        Ok(stored)
+    }
+
+    async fn send(
+        &self,
+        file: &File,
+        part: &Part,
+        offset: u64,
+        contents: &Contents,
+        present: &mut Present,
+    ) -> Result<(), SendError> {
+        let mut source = Reader { stream: contents.open(file, offset, part.size).await?, rest: Bytes::new() };
+        let (mut pieces, mut hash) = (self.pieces(file, part).peekable(), digest::Context::new(&SHA256));
+        // The last piece of a content that has lost another must not vouch for what is written now.
+        if let Some((last, _)) = self.pieces(file, part).next_back()
+            && part.size > PIECE
+            && present.remove(&last).is_some()
+        {
+            self.storage.delete(&last).await.map_err(SendError::Storage)?;
+        }
+        while let Some((name, size)) = pieces.next() {
+            let (plain, keys, owned) = (source.read_exactly(size).await?, self.keys.clone(), name.clone());
+            let sealed;
+            let sealing = coracle_tasks::spawn_blocking(move || {
+                hash.update(&plain);
+                (hash, keys.seal(&owned, plain))
+            });
+            (hash, sealed) = sealing.await.map_err(io::Error::other)?;
+            if pieces.peek().is_none() {
+                self.verify(file, part, &hash)?;
+            }
+            self.storage.write(&name, sealed.map_err(io::Error::other)?).await.map_err(SendError::Storage)?;
+            present.insert(name, size + OVERHEAD);
+        }
+        Ok(())
+    }
+
+    fn verify(&self, file: &File, part: &Part, hash: &digest::Context) -> io::Result<()> {
+        if self.keys.checksum(file.kind, hash.clone().finish().as_ref()) == part.checksum {
+            return Ok(());
+        }
+        Err(io::Error::new(ErrorKind::InvalidData, "its content does not match its checksum"))
+    }
+
+    /// The end of each part is withheld until the part has been verified.
+    pub(super) fn read(&self, file: &File) -> Stream {
+        let (this, file) = (self.clone(), Arc::new(file.clone()));
+        stream::iter(file.parts.clone()).flat_map(move |part| this.read_part(file.clone(), part)).boxed()
+    }
+
+    pub(super) fn read_part(&self, file: Arc<File>, part: Part) -> Stream {
+        let pieces = self.pieces(&file, &part).peekable();
+        let state = (self.clone(), file, part, pieces, Box::new(digest::Context::new(&SHA256)));
+        let pieces = stream::try_unfold(state, |(this, file, part, mut pieces, mut hash)| async move {
+            let Some((name, _)) = pieces.next() else { return Ok(None) };
+            let plain = this.open(&name).await.map_err(|error| io::Error::other(format!("{error:#}")))?;
+            let missing = || io::Error::new(ErrorKind::NotFound, format!("{} is missing", this.storage.url(&name)));
+            let plain = plain.ok_or_else(missing)?;
+            hash.update(&plain);
+            if pieces.peek().is_none() {
+                this.verify(&file, &part, &hash)?;
+            }
+            io::Result::Ok(Some((Bytes::from(plain), (this, file, part, pieces, hash))))
+        });
+        pieces.boxed()
+    }
+
+    /// Deletes these pushed files under every key, whichever points list them.
+    pub(super) async fn erase(&self, purged: &[String]) -> anyhow::Result<()> {
+        if purged.is_empty() {
+            return Ok(());
+        }
+        let files = purged.iter().map(|name| File::pushed(name, 0));
+        let contents: HashSet<String> = files.map(|file| self.keys.content(&file, &file.parts[0])).collect();
+        for object in self.storage.objects(&self.files_folder()).await? {
+            if parse_piece(&object.name).is_some_and(|(_, content)| contents.contains(content)) {
+                self.storage.delete(&object.name).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The key and the content of a piece.
+pub(super) fn parse_piece(name: &str) -> Option<(&str, &str)> {
+    let (key, rest) = name.rsplit('/').next()?.split_once('.')?;
+    let (content, number) = rest.split_once('.')?;
+    number.parse::<u64>().is_ok().then_some((key, content))
+}
+
+/// Cuts a stream into pieces. What follows the last one is not read, since a node is not trusted to end it.
+struct Reader {
+    stream: Stream,
+    rest: Bytes,
+}
+
+impl Reader {
+    async fn read_exactly(&mut self, size: u64) -> io::Result<Vec<u8>> {
+        let [length, capacity] = [size, size + OVERHEAD].map(|bytes| usize::try_from(bytes).unwrap_or_default());
+        let mut piece = Vec::with_capacity(capacity);
+        while piece.len() < length {
+            if self.rest.is_empty() {
+                let next = tokio::time::timeout(IDLE_TIMEOUT, self.stream.try_next()).await??;
+                self.rest = next.ok_or(ErrorKind::UnexpectedEof)?;
+            }
+            piece.extend_from_slice(&self.rest.split_to(self.rest.len().min(length - piece.len())));
+        }
+        Ok(piece)
+    }
+}

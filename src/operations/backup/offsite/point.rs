@@ -1,0 +1,181 @@
+//! Reading recovery points: checking one, unpacking it, and fetching single files for a running server.
+
+use std::collections::HashSet;
+use std::io::ErrorKind;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, ensure};
+use coracle_apimachinery::ordering::Order;
+use coracle_common::partial_file::PartialFile;
+use futures::{StreamExt, TryStreamExt};
+
+use super::Offsite;
+use super::collection::Companion;
+use super::files::{Files, Stream};
+use super::index::{File, Index, Kind};
+use crate::snapshots::make_dir;
+
+/// The newest indexes that [`Offsite::node_files`] reads.
+const MAX_INDEXES: usize = 20;
+
+/// The files that belong to a snapshot.
+pub struct Point {
+    /// What it holds.
+    pub index: Index,
+    pub(super) files: Files,
+}
+
+/// The result of [`Point::check`].
+#[derive(Debug, Default)]
+pub struct Checked {
+    /// The files of the point.
+    pub files: usize,
+    /// Their size.
+    pub bytes: u64,
+    /// How much of that was read.
+    pub read_bytes: u64,
+    /// One for each file that is missing or damaged.
+    pub faults: Vec<String>,
+}
+
+/// The result of [`Point::unpack`].
+#[derive(Debug, Default)]
+pub struct Unpacked {
+    /// The new files.
+    pub written: Vec<PathBuf>,
+    /// Files that existed and were left alone.
+    pub kept: Vec<PathBuf>,
+    /// One for each file that could not be written.
+    pub failures: Vec<String>,
+}
+
+impl Point {
+    /// The verified content of a file.
+    pub fn read(&self, file: &File) -> Stream {
+        self.files.read(file)
+    }
+
+    /// Checks that every file is there with its size, and reads one of `shares`. Successive rounds read successive shares.
+    ///
+    /// # Errors
+    /// The destination cannot be listed.
+    pub async fn check(&self, round: u64, shares: u64) -> anyhow::Result<Checked> {
+        let (present, mut checked) = (self.files.present().await?, Checked::default());
+        for file in &self.index.files {
+            checked.files += 1;
+            checked.bytes = checked.bytes.saturating_add(file.size());
+            if !file.parts.iter().all(|part| self.files.has(&present, file, part)) {
+                checked.faults.push(format!("{}: it is missing or truncated", file.name));
+                continue;
+            }
+            let shared = Arc::new(file.clone());
+            for part in &file.parts {
+                // The share depends on the content, so that it is the same in every point.
+                let number = u64::from_str_radix(&self.files.keys.content(file, part)[..8], 16)?;
+                if number % shares.max(1) != round % shares.max(1) {
+                    continue;
+                }
+                let pieces = self.files.read_part(shared.clone(), part.clone());
+                if let Err(error) = pieces.try_for_each(|_| std::future::ready(Ok(()))).await {
+                    checked.faults.push(format!("{}: {error} (a piece that you delete is sent again)", file.name));
+                    break;
+                }
+                checked.read_bytes += part.size;
+            }
+        }
+        Ok(checked)
+    }
+
+    /// Writes the files of a kind below `root`, except those that exist. It can be repeated after an interruption.
+    pub async fn unpack(&self, kind: Kind, root: &Path) -> Unpacked {
+        let mut unpacked = Unpacked::default();
+        for file in self.index.files.iter().filter(|file| file.kind == kind) {
+            let name = Path::new(file.name.trim_start_matches('/'));
+            let path = root.join(name);
+            if name.components().any(|part| part == Component::ParentDir) && kind != Kind::Setting {
+                unpacked.failures.push(format!("{}: it lies outside {}", file.name, root.display()));
+            } else if path.exists() {
+                unpacked.kept.push(path);
+            } else {
+                match self.save(file, &path).await {
+                    Ok(()) => unpacked.written.push(path),
+                    Err(error) => unpacked.failures.push(format!("{error:#}")),
+                }
+            }
+        }
+        unpacked
+    }
+
+    /// Creates or replaces a file, which only its owner may read, in one step.
+    ///
+    /// # Errors
+    /// It is missing or damaged at the destination, or cannot be written.
+    pub async fn save(&self, file: &File, to: &Path) -> anyhow::Result<()> {
+        let dir = to.parent().unwrap_or(to);
+        // A repetition reuses the name, and nothing takes a hidden file for a manifest or an image.
+        let unfinished = dir.join(".restoring");
+        let write = async {
+            make_dir(dir)?;
+            coracle_common::room::check(dir, file.size())?;
+            let (mut partial, mut pieces) = (PartialFile::create_async(&unfinished, None).await?, self.read(file));
+            while let Some(piece) = pieces.try_next().await? {
+                partial = partial.append_async(piece).await?;
+            }
+            ensure!(partial.length() == file.size(), "it is truncated");
+            let (sha256, to) = (partial.sha256(), to.to_owned());
+            let finish = move || partial.finish(&sha256, &to, |from, to| std::fs::rename(from, to));
+            anyhow::Ok(coracle_tasks::spawn_blocking(finish).await??)
+        };
+        let written = Box::pin(write).await.inspect_err(|_| drop(std::fs::remove_file(&unfinished)));
+        written.with_context(|| format!("restore {}", to.display()))
+    }
+}
+
+impl Offsite {
+    /// The files of nodes in the cluster's latest points, the newest of each name.
+    ///
+    /// # Errors
+    /// The settings are invalid, or a request fails.
+    pub async fn node_files(&self) -> anyhow::Result<Vec<File>> {
+        let files = self.files(self.storage()?)?;
+        let mut objects = files.storage.objects(&files.points_folder()).await?;
+        objects.order_by(|a, b| b.stored.cmp(&a.stored));
+        // The index of a running or failed upload may list files that do not exist.
+        let copies: HashSet<String> = files.storage.objects("").await?.into_iter().map(|object| object.name).collect();
+        let mut indexes: Vec<_> = objects.iter().filter_map(|object| Companion::parse(&object.name)).collect();
+        indexes.retain(|it| it.key == Some(files.keys.id.as_str()) && copies.contains(it.copy));
+        indexes.truncate(MAX_INDEXES);
+        let (mut names, mut found) = (HashSet::new(), Vec::new());
+        for companion in indexes {
+            let listed = files.read_index(companion.copy).await?.unwrap_or_default().files;
+            found.extend(listed.into_iter().filter(|it| it.kind == Kind::Node && names.insert(it.name.clone())));
+        }
+        Ok(found)
+    }
+
+    /// The verified content of a file at the destination. A file that it lacks fails with [`ErrorKind::NotFound`].
+    ///
+    /// # Errors
+    /// The settings are invalid.
+    pub async fn read(&self, file: &File) -> anyhow::Result<Stream> {
+        Ok(self.files(self.storage()?)?.read(file))
+    }
+
+    /// A file of the registry, from the directory of the snapshots or else from the destination.
+    ///
+    /// # Errors
+    /// Neither has it, and one could not be read.
+    pub async fn pushed_file(&self, name: &str, size: u64) -> anyhow::Result<Option<Stream>> {
+        let mut outcome = Ok(None);
+        for storage in self.places() {
+            let mut stream = self.files(storage?)?.read(&File::pushed(name, size));
+            match stream.try_next().await {
+                Ok(first) => return Ok(Some(futures::stream::iter(first.map(Ok)).chain(stream).boxed())),
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => outcome = Err(error.into()),
+            }
+        }
+        outcome
+    }
+}
