@@ -7,7 +7,7 @@ use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTEN
 use coracle_apimachinery::selector::{self, Labels};
 use coracle_apimachinery::volume::HELD_BY;
 use coracle_common::pod::containers;
-use coracle_volume_types::BACKUP_STATUS;
+use coracle_volume_types::{BACKUP_STATUS, DATA_SEEN};
 use k8s_openapi::api::core::v1::{
     NFSVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod,
 };
@@ -19,10 +19,13 @@ use super::local::Local;
 use super::nfs::Nfs;
 use super::nfs_options::Options;
 use super::record::Record;
+use super::workspace::host_folder;
 use super::{VolumeError, mount_options, ownership};
 
 /// On a PersistentVolume: a supplemental group for the pods that use it.
 const GROUP_ANNOTATION: &str = "pv.beta.kubernetes.io/gid";
+/// The annotation of a `local-path` volume, and its value.
+const PROVISIONED_BY: (&str, &str) = ("pv.kubernetes.io/provisioned-by", "rancher.io/local-path");
 
 /// A claim as a pod uses it.
 pub struct Use<'a> {
@@ -64,7 +67,11 @@ pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<(R
         return Err(VolumeError::Invalid(format!("PV {name} is being restored or moved")));
     }
     // It has had data, so an empty folder must not take its place, whatever k3s has written into the volume.
-    if let Some(source) = spec.host_path.as_mut().filter(|_| annotations.contains_key(BACKUP_STATUS)) {
+    let is_local_path = annotations.get(PROVISIONED_BY.0).is_some_and(|by| by == PROVISIONED_BY.1);
+    if is_local_path
+        && annotations.contains_key(BACKUP_STATUS)
+        && let Some(source) = &mut spec.host_path
+    {
         source.type_ = Some("Directory".to_owned());
     }
     // As upstream, an invalid one does not keep the pod from starting.
@@ -83,7 +90,14 @@ pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<(R
         return Err(VolumeError::Invalid(format!("PV {name} is bound to another claim")));
     }
     check_node(host, pod, &spec, &name).await?;
-    Ok((record(host, pod, spec, &name, wanted, group).await?, group))
+    let record = record(host, pod, spec, &name, wanted, group).await?;
+    if let Some(seen) = annotations.get(DATA_SEEN).and_then(|text| text.parse::<u64>().ok()) {
+        let (pods, path) = (host.pods_dir.clone(), record.volume().mounted().path);
+        let claim = format!("{namespace}/{claim}");
+        let checked = coracle_tasks::spawn_blocking(move || host_folder::require_data(&pods, &path, seen, &claim));
+        checked.await.map_err(|error| VolumeError::io("examine", &name)(std::io::Error::other(error)))??;
+    }
+    Ok((record, group))
 }
 
 async fn read_claim(host: &VolumeHost, pod: &Pod, name: &str) -> Result<PersistentVolumeClaim, VolumeError> {

@@ -23,6 +23,10 @@ pub const PART_MAX: usize = 2 << 20;
 pub const LEASE: Duration = Duration::from_secs(60);
 /// On a PersistentVolume that is backed up: how that has gone.
 pub const BACKUP_STATUS: &str = "coracle.io/backup-status";
+/// On a `local` or `hostPath` PersistentVolume that is backed up: [`HostFolder::observed`] of its last backup or restore.
+pub const DATA_SEEN: &str = "coracle.io/data-seen";
+/// The directory inside a [fixed](HostFolder::is_fixed) folder in which a restore works, and the name of its complete data there.
+pub const STAGING: (&str, &str) = (".coracle-restore", "data");
 /// Begins the name of a folder whose data was replaced.
 pub const ASIDE_PREFIX: &str = ".replaced-";
 
@@ -78,6 +82,38 @@ pub enum Action {
     SetAside { place: Place, aside: String },
     /// Removes a folder that was set aside.
     Release { place: Place },
+    /// Returns [`Reply::Examined`]. `seen` is the volume's [`DATA_SEEN`].
+    Examine { place: Place, seen: Option<u64> },
+    /// Moves the data in the [`STAGING`] directory of a place that no pod uses up into that place. It can be repeated.
+    Unpack { place: Place },
+}
+
+/// The folder of a volume that an administrator has provided.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct HostFolder {
+    pub contents: Contents,
+    /// It is a mount point or a link, or contains a mount, so it cannot be exchanged.
+    pub is_fixed: bool,
+    /// A pod has it mounted.
+    pub is_used: bool,
+    /// That of the file system on which it is, or would be created.
+    pub mount_point: String,
+    /// Milliseconds since the epoch by the node's clock.
+    pub observed: u64,
+}
+
+/// What a [`HostFolder`] holds. `lost+found` does not count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Contents {
+    Missing,
+    /// It is empty, and the node was installed after the volume's data was last seen.
+    Blank,
+    Empty,
+    /// [`Action::Unpack`] has not finished.
+    Unfinished,
+    Files,
 }
 
 /// An empty folder for the data of a place.
@@ -162,6 +198,7 @@ pub enum Reply {
         /// What is free on its disk. Some file systems do not report it.
         free_bytes: Option<u64>,
     },
+    Examined(HostFolder),
     /// The failures of hooks that are not required.
     Warnings(Vec<String>),
     Failed {

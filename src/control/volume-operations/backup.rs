@@ -14,7 +14,7 @@ use coracle_apimachinery::volume::LIVE_PREFIX;
 use coracle_controller_runtime::EventType;
 use coracle_controllers::local_path::class_of;
 use coracle_tasks::fair::{Lane, Owner};
-use coracle_volume_types::{Action, Blank, Hooks, Reply, Staged, Survey};
+use coracle_volume_types::{Action, Blank, Contents, Hooks, Reply, Staged, Survey};
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use jiff::Timestamp;
@@ -28,7 +28,7 @@ use crate::hooks;
 use crate::job::{Invocation, Mount};
 use crate::node::{Workspace, bounded, unexpected};
 use crate::pods::{Tie, User, claims_of};
-use crate::record::Claim;
+use crate::record::{Claim, State};
 use crate::refusal::Refusal;
 use crate::restic::{INCOMPLETE, is_id};
 use crate::run::{POLL_INTERVAL, Run};
@@ -51,6 +51,10 @@ pub(crate) struct Attempt<'a> {
     node: String,
     may_init: bool,
     large: Option<LargeGroup<'a>>,
+    /// Those of the disks of its `local` and `hostPath` volumes.
+    mount_points: BTreeMap<Claim, String>,
+    /// One of those lies in another volume, whose pods could replace a copy beside it by a link.
+    is_nested: bool,
 }
 
 /// What restic reads.
@@ -86,6 +90,9 @@ impl Run {
             return Err(Failure::Refused(Refusal::NotConfigured));
         }
         let mut all = named.to_vec();
+        for claim in named {
+            self.attempts(&|| self.cluster.locate_claim(claim).boxed()).await?;
+        }
         if named.is_empty() {
             all.extend(self.cluster.all_volumes().filter(Volume::is_wanted).map(|volume| volume.claim));
         }
@@ -223,7 +230,9 @@ impl<'a> Attempt<'a> {
         }
         // Before any pod is paused in vain.
         cluster.access().await?;
-        let mut this = Self { run, node, may_init, volumes, large: None };
+        let mut this =
+            Self { run, node, may_init, volumes, large: None, mount_points: BTreeMap::new(), is_nested: false };
+        Box::pin(this.examine_hosts()).await?;
         // Its copy would age, and occupy the node, during a maintenance.
         if this.unless_contested(this.begin_writing().boxed()).await.is_none() {
             return Ok(None);
@@ -251,9 +260,9 @@ impl<'a> Attempt<'a> {
             surveys = this.survey(&watch).await?;
         }
         let users = cluster.users(claims);
-        let is_remote = |user: &User| {
-            this.volumes[0].site.is_shared && user.object.node.as_deref().is_some_and(|own| own != this.node)
-        };
+        // A `hostPath` volume without an affinity may be a share that all nodes mount.
+        let may_be_shared = this.volumes.iter().any(|it| it.site.is_shared || (it.is_host && !it.is_pinned_host()));
+        let is_remote = |user: &User| may_be_shared && user.object.node.as_deref().is_some_and(|own| own != this.node);
         let (remote, local): (Vec<_>, Vec<_>) = users.iter().partition(|user| is_remote(user));
         let (hooks, warnings) = hooks::of(local.iter().map(|user| &user.pod))?;
         if hooks::of(remote.iter().map(|user| &user.pod))?.0 != Hooks::default() {
@@ -270,7 +279,7 @@ impl<'a> Attempt<'a> {
         let mut stored = Box::pin(this.store(watch, surveys, hooks, !users.is_empty(), !remote.is_empty())).await?;
         stored.is_quick = is_quick;
         stored.was_crowded = stored.flaw.is_some() && (was_crowded || is_crowded());
-        if !remote.is_empty() || (this.volumes[0].site.is_shared && cluster.users(claims).iter().any(is_remote)) {
+        if !remote.is_empty() || (may_be_shared && cluster.users(claims).iter().any(is_remote)) {
             stored.flaw = Some((volume::Outcome::Inconsistent, "pods on other nodes cannot be paused".to_owned()));
         }
         // restic stores nothing that the index lists, even if that is lost.
@@ -283,6 +292,27 @@ impl<'a> Attempt<'a> {
             backup.state = stored.flaw.as_ref().map_or(good, |(state, _)| *state);
         }
         Ok(Some(stored))
+    }
+
+    /// The blank disk of a new machine must not pass for a volume that its application has emptied.
+    async fn examine_hosts(&mut self) -> Outcome {
+        let cluster = &self.run.cluster;
+        for volume in self.volumes.iter().filter(|volume| volume.is_host) {
+            let (claim, node, path) = (volume.claim.clone(), self.node.clone(), volume.path());
+            let users = cluster.users(std::slice::from_ref(&claim));
+            let nodes: Vec<_> = users.iter().filter_map(|user| user.object.node.as_deref()).collect();
+            if !nodes.is_empty() && !nodes.contains(&node.as_str()) {
+                return Err(Refusal::PodsElsewhere { claim, node }.into());
+            }
+            let folder = cluster.examine(volume).await?;
+            if !matches!(folder.contents, Contents::Files | Contents::Empty) {
+                return Err(Refusal::NoHostData { claim, node, path }.into());
+            }
+            cluster.record_seen(volume, &folder).await?;
+            self.is_nested |= cluster.overlapping(volume)?.iter().any(|(_, other)| other.len() < path.len());
+            self.mount_points.insert(claim, bounded(&folder.mount_point));
+        }
+        Ok(())
     }
 
     /// A maintenance or the uploads of other namespaces can take hours, and a restore of these claims must not wait for them.
@@ -331,8 +361,11 @@ impl<'a> Attempt<'a> {
         let mut paused = 0_u64;
         let (workspace, reason) = loop {
             let seconds = resting_seconds.take();
-            let (workspace, staged) = self.copy(hooks.clone(), !is_used_elsewhere, seconds).await?;
+            let (workspace, staged) = self.copy(hooks.clone(), !is_used_elsewhere && !self.is_nested, seconds).await?;
             let (surveys, source) = match staged {
+                Staged::Impossible { .. } if self.is_nested => {
+                    break (workspace, "its directory lies in another volume, where no copy is made".to_owned());
+                }
                 Staged::Impossible { reason } => break (workspace, bounded(&reason)),
                 Staged::Copied { pause_milliseconds, surveys, is_partial } => {
                     paused = paused.saturating_add(pause_milliseconds);
@@ -535,7 +568,11 @@ impl<'a> Attempt<'a> {
             }
             return exit.success("backup").and(Err(Failure::Refused(Refusal::NoSnapshot)));
         };
-        cluster.update_state(&|state| state.node = Some(self.node.clone())).await?;
+        let record = |state: &mut State| {
+            state.node = Some(self.node.clone());
+            state.last_upload = Some(Timestamp::now());
+        };
+        cluster.update_state(&record).await?;
         backups.iter_mut().for_each(|backup| backup.id.clone_from(&id));
         let flaw = (exit.code == INCOMPLETE).then(|| (volume::Outcome::Incomplete, exit.cause()));
         Ok(Stored {
@@ -569,6 +606,7 @@ impl<'a> Attempt<'a> {
             confirmation: None,
             first_id: None,
             former_state: None,
+            mount_point: self.mount_points.get(&volume.claim).cloned(),
             storage_class: class.unwrap_or_default().to_owned(),
             origin: Origin { cluster: own, namespace, claim: volume.request.metadata.uid.clone().unwrap_or_default() },
         })

@@ -4,6 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use coracle_apimachinery::ordering::Order;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
@@ -62,6 +64,20 @@ pub struct Backup {
     /// The state that a damaged backup had, unless that was incomplete.
     #[serde(skip)]
     pub(crate) former_state: Option<Outcome>,
+    /// That of the disk which had a `local` or `hostPath` volume.
+    #[serde(skip)]
+    pub(crate) mount_point: Option<String>,
+}
+
+/// Who gets the data of a backup.
+#[derive(Clone, Copy)]
+pub(crate) struct Receiver<'a> {
+    /// The uid of its `kube-system`.
+    pub cluster: &'a str,
+    /// The uid whose backups may be used; `None` with a grant.
+    pub namespace: Option<&'a str>,
+    /// It takes no backup of another cluster, even if it has none itself.
+    pub needs_own: bool,
 }
 
 /// What one `restic tag` does to a snapshot.
@@ -103,6 +119,11 @@ pub(crate) enum NoBackup {
     #[error("no usable backup of {0} matches; `coracle volume ls {0}` shows the times and IDs")]
     NoMatch(Claim),
     #[error(
+        "this cluster has no such backup of {claim} with files, and one of another cluster is used only by its ID: {id}, with \
+         the annotation coracle.io/restore-at on a new claim, and else with `coracle volume restore {claim} --backup {id}`"
+    )]
+    Foreign { claim: Claim, id: String },
+    #[error(
         "it is doubtful whether {chosen} is the right one: {other}; choose one by its ID, with the annotation \
          coracle.io/restore-at on a new claim, and else with `coracle volume restore {claim} --backup ID`"
     )]
@@ -116,9 +137,14 @@ pub(crate) fn tags(backups: &[Backup], is_of_copy: bool) -> Vec<String> {
         tags.extend([format!("cluster={}", origin.cluster), format!("namespace={}", origin.namespace)]);
     }
     tags.extend(is_of_copy.then(|| OF_COPY.to_owned()));
-    tags.extend(backups.iter().map(|Backup { claim, origin, files, bytes, capacity, storage_class, .. }| {
-        format!("claim={}:{}:{files}:{bytes}:{capacity}:{storage_class}", claim.name, origin.claim)
-    }));
+    tags.extend(backups.iter().map(
+        |Backup { claim, origin, files, bytes, capacity, storage_class, mount_point, .. }| {
+            // A path may contain the separators of tags and of their fields.
+            let mount =
+                mount_point.as_ref().map(|path| format!(":{}", URL_SAFE_NO_PAD.encode(path))).unwrap_or_default();
+            format!("claim={}:{}:{files}:{bytes}:{capacity}:{storage_class}{mount}", claim.name, origin.claim)
+        },
+    ));
     tags
 }
 
@@ -150,9 +176,8 @@ impl Snapshot {
             (false, false) => None,
         };
         let backup = |text: &str| {
-            let [name, uid, files, bytes, capacity, class, ..] = text.split(':').collect::<Vec<_>>()[..] else {
-                return None;
-            };
+            let fields: Vec<_> = text.split(':').collect();
+            let [name, uid, files, bytes, capacity, class, ..] = fields[..] else { return None };
             let files = files.parse().ok()?;
             let state = match (has(CONSISTENT) || confirmation.is_some(), has(OF_COPY)) {
                 _ if has(DAMAGED) => Outcome::Failed,
@@ -175,6 +200,7 @@ impl Snapshot {
                 confirmation: confirmation.map(str::to_owned),
                 first_id: if has(SALVAGED) { None } else { self.original.clone() },
                 former_state,
+                mount_point: fields.get(6).and_then(|text| String::from_utf8(URL_SAFE_NO_PAD.decode(text).ok()?).ok()),
                 origin: Origin { cluster: value("cluster="), namespace: value("namespace="), claim: uid.to_owned() },
             })
         };
@@ -221,15 +247,24 @@ impl Backup {
     }
 }
 
-/// The backup to restore, of `all` in their order. `namespace`: the uid whose backups may be used; `None` with a grant.
+/// Leaves out the clusters that have backed up a claim of this name since this `cluster` began to: they run beside it.
+pub(crate) fn without_rivals(all: &[Backup], claim: &Claim, cluster: &str) -> Vec<Backup> {
+    let named = || all.iter().filter(|backup| backup.claim == *claim);
+    let began = named().find(|it| it.origin.cluster == cluster).map_or(Timestamp::MAX, |it| it.time);
+    let rivals = BTreeSet::from_iter(named().filter(|it| it.time >= began).map(|it| &it.origin.cluster));
+    all.iter().filter(|it| it.origin.cluster == cluster || !rivals.contains(&it.origin.cluster)).cloned().collect()
+}
+
+/// The backup to restore, of `all` in their order. Once a cluster has its own, it gets that of another only by its ID.
 pub(crate) fn choose<'a>(
     all: &'a [Backup],
     claim: &Claim,
-    namespace: Option<&str>,
+    receiver: Receiver<'_>,
     choice: &Choice,
     now: Timestamp,
 ) -> Result<&'a Backup, NoBackup> {
     let named = || all.iter().filter(|backup| backup.claim == *claim);
+    let is_own = |backup: &Backup| backup.origin.cluster == receiver.cluster;
     // The claims of a group must return to one moment, even if one of them was empty then.
     let rank = |backup: &Backup| match backup.state {
         Outcome::Empty => all.iter().filter(|other| other.id == backup.id).map(Backup::rank).max().flatten(),
@@ -243,9 +278,13 @@ pub(crate) fn choose<'a>(
             Choice::Newest => Timestamp::MAX,
         };
         let usable = usable.filter(|backup| backup.time <= latest && backup.rank().is_some());
-        usable.max_by_key(|backup| (rank(backup), backup.time.duration_since(now) < SKEW_MAX))
+        usable.max_by_key(|it| (is_own(it) && rank(it) > Some(0), rank(it), it.time.duration_since(now) < SKEW_MAX))
     };
-    match (best(namespace), best(None)) {
+    let needs_own = !matches!(choice, Choice::Id(_)) && (receiver.needs_own || named().any(is_own));
+    match (best(receiver.namespace), best(None)) {
+        (Some(other), _) if needs_own && !is_own(other) => {
+            Err(NoBackup::Foreign { claim: claim.clone(), id: other.short_id().to_owned() })
+        }
         // An empty volume of the new namespace must not pass for the data of the old one.
         (Some(own), Some(any)) if rank(own) >= rank(any).min(Some(1)) => Ok(own),
         (_, Some(_)) => Err(NoBackup::NotGranted(claim.clone())),
@@ -330,7 +369,7 @@ mod tests {
             (Outcome::Incomplete, true, false),
             (Outcome::Inconsistent, false, false),
         ] {
-            let made = [backup("06-01T03", state)];
+            let made = [Backup { mount_point: is_of_copy.then(|| "/mnt/a:b,c".into()), ..backup("06-01T03", state) }];
             let mut tags = tags(&made, is_of_copy);
             tags.extend(is_confirmed.then(|| CONSISTENT.to_owned()));
             let own = json!({"id": made[0].id, "time": made[0].time, "hostname": "shop", "tags": tags});
@@ -388,8 +427,10 @@ mod tests {
         let mut all: Vec<_> =
             states.iter().zip(1..).map(|(state, day)| backup(&format!("06-0{day}T03"), *state)).collect();
         all.push(backup("12-01T03", Consistent));
-        let id =
-            |all: &[Backup], uid, choice| choose(all, &claim(), uid, &choice, at(NOW)).map(|found| found.id.clone());
+        let id = |all: &[Backup], namespace, choice| {
+            let receiver = Receiver { cluster: "c", namespace, needs_own: false };
+            choose(all, &claim(), receiver, &choice, at(NOW)).map(|found| found.id.clone())
+        };
         assert_eq!(id(&all, Some("n"), Choice::Newest).unwrap(), "06-03T03");
         assert_eq!(id(&all, None, Choice::At(at("2026-06-02T03:00:00Z"))).unwrap(), "06-02T03");
         assert_eq!(id(&all, None, Choice::At(at("2026-06-02T02:59:59Z"))).unwrap(), "06-01T03");
@@ -403,6 +444,28 @@ mod tests {
         assert_eq!(id(&[&all[..], &[sibling]].concat(), None, Choice::Newest).unwrap(), "06-05T03");
         all[4].origin.namespace = "new".into();
         assert_eq!(id(&all, Some("new"), Choice::Newest), Err(NoBackup::NotGranted(claim())));
+    }
+
+    #[test]
+    fn a_cluster_gets_its_own_backup_or_must_name_that_of_another() {
+        use Outcome::{Consistent, Empty, Inconsistent};
+        let foreign = |time: &str| Backup { origin: Origin::default(), ..backup(time, Consistent) };
+        let id = |all: &[Backup], choice: Choice, needs_own| {
+            let all = without_rivals(all, &claim(), "c");
+            let receiver = Receiver { cluster: "c", namespace: None, needs_own };
+            choose(&all, &claim(), receiver, &choice, at(NOW)).map(|found| found.id.clone())
+        };
+        let refused = Err(NoBackup::Foreign { claim: claim(), id: "06-01T03".into() });
+        for state in [Consistent, Inconsistent, Empty] {
+            let beside = [foreign("06-01T03"), backup("06-02T03", state), foreign("06-03T03")];
+            assert_eq!(id(&beside, Choice::Newest, false).unwrap(), "06-02T03");
+            assert_eq!(id(&beside, Choice::At(at(NOW)), false).unwrap(), "06-02T03");
+            assert_eq!(id(&beside, Choice::At(beside[0].time), false), Err(NoBackup::NoMatch(claim())));
+            assert_eq!(id(&beside[..2], Choice::At(beside[0].time), false), refused);
+            assert_eq!(id(&beside[..2], Choice::Newest, false) == refused, state == Empty);
+        }
+        assert_eq!(id(&[foreign("06-01T03")], Choice::Newest, false).unwrap(), "06-01T03");
+        assert_eq!(id(&[foreign("06-01T03")], Choice::Newest, true), refused);
     }
 
     #[test]

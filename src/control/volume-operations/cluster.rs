@@ -12,7 +12,7 @@ use coracle_apimachinery::conditions;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::reading::Unreadable;
 use coracle_controller_runtime::{EventType, Events, ReconcileError};
-use coracle_controllers::local_path::{Site, class_of};
+use coracle_controllers::local_path::{NAME, Site, class_of};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use parking_lot::Mutex;
@@ -23,9 +23,10 @@ use crate::catalog::NoBackup;
 use crate::record::{self, Claim, NAMESPACE, Order, STATE, STATE_MANAGER, State};
 use crate::refusal::Refusal;
 use crate::settings::Settings;
+use crate::skipped::Reason;
 use crate::turns::Turns;
-use crate::volume::Volume;
-use crate::{Host, Situation};
+use crate::volume::{Volume, is_bound};
+use crate::{Host, Situation, host};
 
 /// Why an attempt has ended.
 #[derive(Debug, thiserror::Error)]
@@ -166,11 +167,19 @@ impl Cluster {
     }
 
     pub fn volume(&self, claim: &Claim) -> Outcome<Volume> {
+        let (object, request) = self.bound(claim)?;
+        let unsupported = |reason| Failure::Refused(Refusal::Unsupported(claim.clone(), reason));
+        host::locate(&object).map_err(unsupported)?;
+        Volume::new(object, request).ok_or_else(|| unsupported(Reason::Unbound))
+    }
+
+    /// The claim with its volume of any kind.
+    pub fn bound(&self, claim: &Claim) -> Outcome<(PersistentVolume, PersistentVolumeClaim)> {
         let request = self.request(claim)?;
         let name = request.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
         let unbound = || Failure::Refused(Refusal::Unbound(claim.clone()));
         let object = decode(&PERSISTENT_VOLUMES, &*self.volumes.get(&Key::new("", name)).ok_or_else(unbound)?)?;
-        Volume::new(object, request).ok_or_else(|| Failure::Refused(Refusal::NotLocal(claim.clone())))
+        if is_bound(&object, &request) { Ok((object, request)) } else { Err(unbound()) }
     }
 
     /// Decodes one volume at a time, and leaves out the unreadable ones.
@@ -209,6 +218,14 @@ impl Cluster {
     /// A volume can outlive its class.
     pub fn class(&self, claim: &PersistentVolumeClaim) -> StorageClass {
         self.classes.get(&Key::new("", class_of(claim))).and_then(|class| class.decode().ok()).unwrap_or_default()
+    }
+
+    /// The `preferred` class if it is a `local-path` one, and else another that is.
+    pub fn local_class(&self, preferred: &str) -> Option<String> {
+        let classes = self.classes.read();
+        let mut all = [preferred, "local-path"].into_iter().filter_map(|name| classes.get(name)).chain(classes.iter());
+        let found = all.find(|class| class.decode::<StorageClass>().is_ok_and(|class| class.provisioner == NAME));
+        found.map(|class| class.key.name().to_owned())
     }
 
     pub fn node(&self, name: &str) -> Outcome<Node> {

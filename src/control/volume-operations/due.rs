@@ -15,6 +15,7 @@ use crate::batch::GROUPS_MAX;
 use crate::cluster::{Cluster, Outcome};
 use crate::record::{Claim, Maintenance, Operation, Order};
 use crate::turns::NAMESPACES_MAX;
+use crate::unclaimed::Unclaimed;
 use crate::volume::Volume;
 
 /// The schedules of claims are read again after so long.
@@ -125,12 +126,19 @@ impl Cluster {
     }
 
     /// Creates at most one operation for each namespace. One that has failed is repeated when its record has expired.
-    pub async fn submit_fills(&self, operations: &[Operation], turns: &mut FillAttempts) -> Outcome {
+    pub async fn submit_fills(
+        &self,
+        operations: &[Operation],
+        unclaimed: &Unclaimed,
+        turns: &mut FillAttempts,
+    ) -> Outcome {
         let is_candidate = |claim: &&std::sync::Arc<coracle_apimachinery::client::Object>| {
-            claim.phase() != "Bound" && claim.mentions(BACKUP_SOURCE.1)
+            claim.phase() != "Bound" && (claim.mentions(BACKUP_SOURCE.1) || unclaimed.lists(&Claim::of(&claim.key)))
         };
         let mut waiting: Vec<_> = self.claims.read().iter().filter(is_candidate).cloned().collect();
-        waiting.retain(|claim| claim.decode::<PersistentVolumeClaim>().is_ok_and(|claim| self.awaits_backup(&claim)));
+        waiting.retain(|claim| {
+            claim.decode::<PersistentVolumeClaim>().is_ok_and(|claim| self.awaits_backup(&claim, unclaimed))
+        });
         let uids = BTreeSet::from_iter(waiting.iter().map(|claim| &*claim.uid));
         turns.0.retain(|uid, _| uids.contains(uid.as_str()));
         let namespaces = BTreeSet::from_iter(waiting.iter().map(|claim| claim.key.namespace()));

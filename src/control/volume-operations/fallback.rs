@@ -86,9 +86,10 @@ pub(crate) fn have_coexisted(own: &Node, silent: &Node) -> bool {
 /// `None` leaves the volume to the administrator. On a new machine, the network, the image or the share may not be there yet.
 pub(crate) fn retry_delay(failure: &Failure, downloads: usize, elapsed: Duration) -> Option<Duration> {
     match failure {
-        Failure::Refused(Refusal::NodeSilent { .. }) => Some(SILENCE_INTERVAL),
+        Failure::Refused(Refusal::NodeSilent { .. } | Refusal::HostLost { .. }) => Some(SILENCE_INTERVAL),
         Failure::NoBackup(_) | Failure::Refused(Refusal::BackupDamaged { .. } | Refusal::PathMissing { .. }) => None,
         Failure::Refused(Refusal::LeftBehind { .. } | Refusal::DeletedSince { .. }) => None,
+        Failure::Refused(Refusal::FolderHasFiles { .. } | Refusal::MountPointHasFiles { .. }) => None,
         _ if elapsed >= RETRY_TIMEOUT => None,
         _ => RETRY_DELAYS.get(downloads).copied(),
     }

@@ -5,7 +5,9 @@ use coracle_apimachinery::client::{Key, PatchKind};
 use coracle_apimachinery::quantity::{self, Notation, Quantity};
 use coracle_apimachinery::volume::{BACKUP_SOURCE, FORMER_COPIES, backup_source};
 use coracle_controller_runtime::EventType;
-use coracle_controllers::local_path::{NAME, SELECTED_NODE, Site, requested_size, volume_name};
+use coracle_controllers::local_path::{
+    NAME, SELECTED_NODE, Site, class_of, may_be_withheld, requested_size, volume_name,
+};
 use coracle_volume_types::{ASIDE_PREFIX, Action, Blank};
 use futures::FutureExt;
 use jiff::Timestamp;
@@ -20,6 +22,7 @@ use crate::refusal::Refusal;
 use crate::restore::describe;
 use crate::run::Run;
 use crate::switch::{Content, Target};
+use crate::unclaimed::Unclaimed;
 use crate::volume::{FormerCopy, annotation, place};
 
 /// On such a claim: a time in RFC 3339, or the ID of a backup.
@@ -39,12 +42,21 @@ impl Choice {
     }
 }
 
+/// The claim whose backups fill this one: that of its `dataSourceRef`, or its predecessor that a restored snapshot lacks.
+fn source_of(claim: &PersistentVolumeClaim, unclaimed: &Unclaimed) -> Option<Claim> {
+    let own = Claim { namespace: claim.metadata.namespace.clone()?, name: claim.metadata.name.clone()? };
+    match backup_source(claim) {
+        Some(name) => Some(Claim { name: name.to_owned(), ..own }),
+        None => (may_be_withheld(claim) && unclaimed.lists(&own)).then_some(own),
+    }
+}
+
 impl Cluster {
     /// Whether the claim is ready for its volume: its class does not wait for a pod, or that has got a node.
-    pub fn awaits_backup(&self, claim: &PersistentVolumeClaim) -> bool {
+    pub fn awaits_backup(&self, claim: &PersistentVolumeClaim, unclaimed: &Unclaimed) -> bool {
         let class = self.class(claim);
         let waits = class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer");
-        backup_source(claim).is_some()
+        source_of(claim, unclaimed).is_some()
             && class.provisioner == NAME
             && claim.metadata.deletion_timestamp.is_none()
             && claim.spec.as_ref().is_some_and(|spec| spec.volume_name.as_ref().is_none_or(String::is_empty))
@@ -70,7 +82,12 @@ impl Run {
 
     async fn fill_reserved(&self, claim: &Claim, uid: &str) -> Outcome {
         let result = self.attempts(&|| self.fill_once(claim, uid).boxed()).await;
+        let has_volume = |request: PersistentVolumeClaim| {
+            let volume = self.cluster.volumes.get(&Key::new("", &volume_name(&request)));
+            request.metadata.uid.as_deref() == Some(uid) && volume.is_some()
+        };
         let message = match &result {
+            Ok(()) if self.cluster.request(claim).is_ok_and(has_volume) => return self.settle(claim, Some(uid)).await,
             Ok(()) => return result,
             Err(failure @ (Failure::NoBackup(_) | Failure::Claim(_))) => failure.to_string(),
             Err(_) => "the backup cannot be restored; `coracle status` shows the cause to an administrator".to_owned(),
@@ -81,11 +98,9 @@ impl Run {
 
     async fn fill_once(&self, claim: &Claim, uid: &str) -> Outcome {
         let cluster = &self.cluster;
-        let request = cluster.request(claim)?;
-        if request.metadata.uid.as_deref() != Some(uid) || !cluster.awaits_backup(&request) {
-            return Ok(());
-        }
-        let source = Claim { name: backup_source(&request).unwrap_or_default().to_owned(), ..claim.clone() };
+        let (unclaimed, request) = (cluster.unclaimed().await?, cluster.request(claim)?);
+        let is_due = request.metadata.uid.as_deref() == Some(uid) && cluster.awaits_backup(&request, &unclaimed);
+        let (true, Some(source)) = (is_due, source_of(&request, &unclaimed)) else { return Ok(()) };
         let choice = annotation(&request.metadata.annotations, RESTORE_AT).map_or(Some(Choice::Newest), Choice::parse);
         let invalid = || {
             Failure::Claim(format!("{RESTORE_AT}: expected a time such as 2026-01-31T18:00:00Z, or the ID of a backup"))
@@ -200,6 +215,32 @@ impl Run {
         })
     }
 
+    /// Restores claims, of which those with unclaimed backups need no volume yet.
+    pub async fn restore_or_create(&self, order: &Restore) -> Outcome {
+        let cluster = &self.cluster;
+        // The cluster may be filling one of them by itself.
+        drop(self.reserve(&order.claims).await);
+        let unclaimed = self.attempts(&|| cluster.unclaimed().boxed()).await?;
+        let noted = |claim: &Claim, key: &str| cluster.request(claim).ok()?.metadata.annotations?.remove(key);
+        let (new, bound): (Vec<_>, Vec<_>) = order.claims.iter().cloned().partition(|claim| {
+            let is_lacking = unclaimed.lists(claim) && cluster.bound(claim).is_err();
+            matches!(order.source, Source::Backup(_))
+                && (is_lacking || noted(claim, CREATED_BY).as_ref() == Some(&self.uid))
+        });
+        for claim in new {
+            // They shared pods, so they need one node.
+            let node_of =
+                |it: &Claim| cluster.volume(it).ok().map(|it| it.site.node).or_else(|| noted(it, SELECTED_NODE));
+            let common = order.claims.iter().filter_map(node_of).find(|node| cluster.is_ready(node));
+            let one = Restore { claims: vec![claim.clone()], node: order.node.clone().or(common), ..order.clone() };
+            Box::pin(self.restore_as(&one, &claim.name)).await?;
+        }
+        if bound.is_empty() {
+            return Ok(());
+        }
+        Box::pin(self.restore(&Restore { claims: bound, ..order.clone() }, false)).await
+    }
+
     /// Creates a claim from a backup of another, which need not exist any more.
     pub async fn restore_as(&self, order: &Restore, name: &str) -> Outcome {
         let ([source], Source::Backup(choice)) = (&order.claims[..], &order.source) else {
@@ -219,12 +260,20 @@ impl Run {
         node: Option<&str>,
     ) -> Outcome<String> {
         let cluster = &self.cluster;
-        if let Ok(PersistentVolumeClaim { metadata, .. }) = cluster.request(claim) {
-            let is_own = annotation(&metadata.annotations, CREATED_BY) == Some(&self.uid);
-            return metadata
-                .uid
-                .filter(|_| is_own)
-                .ok_or_else(|| Failure::Refused(Refusal::ClaimExists(claim.clone())));
+        let existing = cluster.request(claim).ok();
+        if let Some(request) = &existing {
+            if annotation(&request.metadata.annotations, CREATED_BY) == Some(&self.uid) {
+                return Ok(request.metadata.uid.clone().unwrap_or_default());
+            }
+            // An application that was deployed again has brought its own claim.
+            let unclaimed = cluster.unclaimed().await?;
+            let is_waiting = unclaimed.lists(claim) && cluster.bound(claim).is_err();
+            if !is_waiting || source_of(request, &unclaimed).as_ref() != Some(source) {
+                return Err(Failure::Refused(Refusal::ClaimExists(claim.clone())));
+            }
+            if cluster.class(request).provisioner != NAME {
+                return Err(Failure::Refused(Refusal::ForeignClass(class_of(request).to_owned())));
+            }
         }
         let node = match (node, cluster.volume(source)) {
             (Some(node), _) => cluster.node(node).map(|_| node.to_owned())?,
@@ -233,19 +282,29 @@ impl Run {
         };
         let backup =
             self.choose(&self.backups_of(&node, source).await?.unwrap_or_default(), source, choice, false).await?;
-        let size = Quantity::from_int(i64::try_from(backup.capacity.max(1)).unwrap_or(i64::MAX), Notation::Binary);
-        let modes = cluster.request(source).ok().and_then(|original| original.spec?.access_modes);
+        let annotations = json!({SELECTED_NODE: node, RESTORE_AT: backup.id, CREATED_BY: self.uid});
+        if let Some(request) = existing {
+            let patch = json!({"metadata": {"uid": request.metadata.uid, "annotations": annotations}});
+            let patched =
+                cluster.api.patch(&PERSISTENT_VOLUME_CLAIMS, &claim.key(), "", PatchKind::Merge, &patch).await?;
+            return Ok(patched.uid.to_string());
+        }
+        let class = cluster.local_class(&backup.storage_class);
+        let class = class.ok_or_else(|| Refusal::ForeignClass(backup.storage_class.clone()))?;
+        // Nothing enforces the capacity of a `local` or `hostPath` volume, but a quota may enforce that of the new one.
+        let least = if backup.mount_point.is_some() { backup.bytes.saturating_add(backup.bytes / 4) } else { 0 };
+        let size = i64::try_from(backup.capacity.max(least).max(1)).unwrap_or(i64::MAX);
+        let size = Quantity::from_int(size, Notation::Binary);
+        let original = cluster.request(source).ok().filter(|_| class == backup.storage_class);
+        let modes = original.and_then(|original| original.spec?.access_modes);
         let wanted = json!({
-            "metadata": {"name": claim.name, "annotations": {SELECTED_NODE: node, RESTORE_AT: backup.id, CREATED_BY: self.uid}},
+            "metadata": {"name": claim.name, "annotations": annotations},
             "spec": {
                 "accessModes": modes.unwrap_or_else(|| vec!["ReadWriteOnce".to_owned()]),
-                "storageClassName": backup.storage_class, "resources": {"requests": {"storage": size.to_string()}},
+                "storageClassName": class, "resources": {"requests": {"storage": size.to_string()}},
                 "dataSourceRef": {"apiGroup": BACKUP_SOURCE.0, "kind": BACKUP_SOURCE.1, "name": source.name},
             },
         });
-        if cluster.class(&coracle_apimachinery::json::from_slice(wanted.to_string().as_bytes())?).provisioner != NAME {
-            return Err(Failure::Refused(Refusal::ForeignClass(backup.storage_class)));
-        }
         Ok(cluster.api.create(&PERSISTENT_VOLUME_CLAIMS, &claim.namespace, &wanted).await?.uid.to_string())
     }
 }

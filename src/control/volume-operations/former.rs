@@ -6,13 +6,13 @@
 use coracle_apimachinery::client::resource::PERSISTENT_VOLUMES;
 use coracle_apimachinery::client::{Key, PatchKind};
 use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
-use coracle_controllers::local_path::Site;
 use coracle_volume_types::{Action, LEASE};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Failure, Outcome, decode};
+use crate::host;
 use crate::node::found;
 use crate::record::{Claim, NAMESPACE, Operation};
 use crate::refusal::Refusal;
@@ -114,7 +114,7 @@ impl Cluster {
         let due = |copy: &FormerCopy| removal(copy.expires, scope.releases(copy), is_deleted, Timestamp::now());
         // After an interrupted exchange, any of them may not exist.
         let is_doubtful = scope == Scope::Verify || before.iter().any(|copy| copy.exchange.is_some());
-        let Some(site) = Site::of(&volume)
+        let Some(site) = host::site(&volume)
             .filter(|_| is_doubtful || before.iter().any(|copy| copy.folder.is_some() || due(copy).is_some()))
         else {
             return Ok((before, None));

@@ -5,13 +5,15 @@ use std::collections::{BTreeMap, HashMap};
 use coracle_apimachinery::client::Resource;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_apimachinery::reading::Item;
-use coracle_controllers::local_path::Site;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
 use crate::cluster::is_ready;
 use crate::former::owner;
-use crate::record::{NAMESPACE, Operation, STATE, State};
+use crate::host;
+use crate::record::{Claim, NAMESPACE, Operation, STATE, State};
+use crate::skipped::{Reason, Skipped};
+use crate::unclaimed::{UNCLAIMED, Unclaimed};
 use crate::usage::Usage;
 use crate::volume::{SCHEDULE, SCHEDULE_MAX, Volume, WANTED, is_pod};
 
@@ -25,11 +27,30 @@ pub type Scan<'a, E> = &'a dyn Fn(&Resource, &str, Visitor<'_>) -> Result<(), E>
 #[derive(Default)]
 pub struct Records {
     pub state: Option<State>,
+    pub unclaimed: Unclaimed,
     /// They lack their lists of results and backups.
     pub(crate) operations: Vec<Operation>,
     pub(crate) usages: Vec<Usage>,
     /// The cluster has had an operation.
     pub exist: bool,
+}
+
+/// The claims of a namespace, or of all, in their order.
+#[derive(Default)]
+pub struct Claims {
+    /// Those whose volume is a directory of a known node. They do not suffice for an operation.
+    pub volumes: Vec<Volume>,
+    /// Those that are not backed up, with or without such a volume.
+    pub skipped: Vec<Skipped>,
+}
+
+impl Claims {
+    /// Those that a backup of all takes. The leader first looks for the node of a volume that lacks one.
+    pub fn wanted(&self) -> Vec<Claim> {
+        let known = self.volumes.iter().filter(|volume| volume.is_wanted()).map(|volume| &volume.claim);
+        let unplaced = self.skipped.iter().filter(|it| it.reason == Reason::NoNode).map(|it| &it.claim);
+        known.chain(unplaced).cloned().collect()
+    }
 }
 
 /// Whether each ready node takes new pods, by name.
@@ -43,6 +64,8 @@ pub fn records<E>(scan: Scan<'_, E>) -> Result<Records, E> {
         records.exist = true;
         if item.name == STATE {
             records.state = Some(State::of(&map));
+        } else if item.name == UNCLAIMED {
+            records.unclaimed = Unclaimed::of(&map);
         } else if let Some(usage) = Usage::of(&map) {
             records.usages.push(usage);
         } else {
@@ -67,26 +90,35 @@ pub fn ready_nodes<E>(scan: Scan<'_, E>) -> Result<ReadyNodes, E> {
     Ok(nodes)
 }
 
-/// The bound volumes of a namespace, or of all, in the order of their claims. They do not suffice for an operation.
+/// Reads [`Claims::volumes`].
 pub fn volumes<E>(scan: Scan<'_, E>, namespace: &str) -> Result<Vec<Volume>, E> {
+    claims(scan, namespace).map(|claims| claims.volumes)
+}
+
+/// Reads the claims of a namespace, or of all.
+pub fn claims<E>(scan: Scan<'_, E>, namespace: &str) -> Result<Claims, E> {
     let mut unpaired = HashMap::new();
     scan(&PERSISTENT_VOLUMES, "", &mut |item| {
         let volume: Box<PersistentVolume> = Box::new(item.decode()?);
         let owner = owner(&volume);
-        if Site::of(&volume).is_some() && (namespace.is_empty() || owner.namespace == namespace) {
+        if namespace.is_empty() || owner.namespace == namespace {
             // A claim can name the volume of another.
-            unpaired.insert((item.name.to_owned(), owner.namespace, owner.name), volume);
+            unpaired.insert((item.name.to_owned(), owner.namespace, owner.name), host::locate(&volume).map(|_| volume));
         }
         Ok(())
     })?;
-    let mut all = Vec::with_capacity(unpaired.len());
+    let mut all = Claims::default();
     scan(&PERSISTENT_VOLUME_CLAIMS, namespace, &mut |item| {
         let PersistentVolumeClaim { metadata, spec, .. } = item.decode()?;
         let name = spec.and_then(|spec| spec.volume_name).unwrap_or_default();
-        if let Some(volume) = unpaired.remove(&(name, item.namespace.to_owned(), item.name.to_owned())) {
-            let claim = PersistentVolumeClaim { metadata: reduced(metadata), ..PersistentVolumeClaim::default() };
-            all.extend(Volume::new(*volume, claim));
-        }
+        let claim = Claim { namespace: item.namespace.to_owned(), name: item.name.to_owned() };
+        let request = PersistentVolumeClaim { metadata: reduced(metadata), ..PersistentVolumeClaim::default() };
+        let object =
+            unpaired.remove(&(name, claim.namespace.clone(), claim.name.clone())).unwrap_or(Err(Reason::Unbound));
+        let volume = object.and_then(|object| Volume::new(*object, request.clone()).ok_or(Reason::Unbound));
+        let is_host = volume.as_ref().map(|volume| volume.is_host).map_err(|reason| *reason);
+        all.skipped.extend(Skipped::of(claim, &request.metadata, is_host));
+        all.volumes.extend(volume);
         Ok(())
     })?;
     Ok(all)

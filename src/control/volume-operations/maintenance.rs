@@ -48,7 +48,9 @@ impl State {
 
     pub(crate) fn is_maintenance_due(&self, now: Timestamp) -> bool {
         let is_repairable = self.needs_repair && !self.has_broken_packs;
-        let is_urgent = is_repairable || (self.postponed.is_some() && self.failure.is_none());
+        // Until its first check, the repository is not proven to open.
+        let is_waiting = self.postponed.is_some() || self.checked.is_none();
+        let is_urgent = is_repairable || (is_waiting && self.failure.is_none());
         let interval = if is_urgent { RETRY_INTERVAL } else { INTERVAL };
         let has_elapsed = self.node.is_some() && is_older(self.maintained.or(self.since), interval, now);
         self.is_listing_due(now) || (has_elapsed && !self.is_repair_paused(now))
@@ -211,7 +213,8 @@ impl Run {
         let cluster = &self.cluster;
         let own = cluster.namespace_uid("kube-system")?;
         let existing: BTreeSet<_> = cluster.claims.read().iter().map(|claim| claim.uid.clone()).gather();
-        let exists = |uid: &str| existing.contains(uid);
+        let unclaimed = cluster.unclaimed().await?.entries;
+        let exists = |uid: &str| existing.contains(uid) || unclaimed.iter().any(|entry| entry.uid == uid);
         let expired =
             catalog::expired(all, &own, cluster.settings.retention, &exists, Timestamp::now(), &TimeZone::system());
         let command = |verb: &str| Invocation { gives_way: true, ..Invocation::writing(node, &[verb]) };
@@ -263,6 +266,15 @@ mod tests {
         let state = State { listing_failed: Some(then), ..State::default() };
         assert!(!state.is_maintenance_due(then));
         assert!(state.is_maintenance_due(then + RETRY_INTERVAL));
+    }
+
+    #[test]
+    fn the_first_check_follows_an_hour_after_the_first_backup() {
+        let then = at("2026-01-01T00:00:00Z");
+        let state = State { node: Some("s1".into()), since: Some(then), ..State::default() };
+        assert!(!state.is_maintenance_due(then));
+        assert!(state.is_maintenance_due(then + RETRY_INTERVAL));
+        assert!(!State { checked: Some(then), ..state }.is_maintenance_due(then + RETRY_INTERVAL));
     }
 
     #[test]

@@ -47,7 +47,7 @@ impl Run {
             return Err(Failure::Refused(Refusal::MigrationOpen));
         }
         from.iter().chain(&to).try_for_each(|node| cluster.node(node).map(drop))?;
-        let is_there = |volume: &Volume| !volume.site.is_shared && Some(volume.site.node.as_str()) == from;
+        let is_there = |it: &Volume| !it.site.is_shared && !it.is_host && Some(it.site.node.as_str()) == from;
         left.extend(cluster.all_volumes().filter(is_there).map(|volume| volume.claim));
         if let Some(from) = from.filter(|_| left.is_empty()) {
             self.result(format!("Node {from} has no volumes of claims"));
@@ -117,6 +117,9 @@ impl Run {
         }
         if volumes.is_empty() {
             return Ok(());
+        }
+        if let Some(volume) = volumes.iter().find(|volume| volume.is_host) {
+            return Err(volume.immovable());
         }
         if !force {
             require_controllers(users.iter())?;

@@ -51,7 +51,8 @@ impl Cluster {
     }
 
     pub async fn call(&self, node: &str, workspace: &str, action: Action) -> Outcome<Reply> {
-        let is_quick = matches!(action, Action::Renew | Action::Inspect { .. } | Action::SetAside { .. });
+        let is_quick =
+            matches!(action, Action::Renew | Action::Inspect { .. } | Action::SetAside { .. } | Action::Examine { .. });
         let request = serde_json::to_vec(&Request { workspace: workspace.to_owned(), action })?;
         let timeout = if is_quick { QUICK_TIMEOUT } else { Duration::MAX };
         let response = tokio::time::timeout(timeout, self.send(node, WORK, request.into())).await;

@@ -85,11 +85,11 @@ impl Cluster {
         Search { found: pods.collect(), failure: users.failure.or(planned.failure) }
     }
 
-    /// The volumes that bind the pod to their node.
+    /// The `local-path` volumes that bind the pod to their node.
     pub fn local_volumes(&self, pod: &Pod) -> Vec<Volume> {
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         let claims = claim_names(pod).map(|name| Claim { namespace: namespace.clone(), name });
-        claims.filter_map(|claim| self.volume(&claim).ok()).filter(|volume| !volume.site.is_shared).collect()
+        claims.filter_map(|claim| self.volume(&claim).ok()).filter(|it| !it.site.is_shared && !it.is_host).collect()
     }
 
     /// The volume of the claim and those on its node that share a pod with it, directly or through others, in the order of their names.
@@ -105,9 +105,9 @@ impl Cluster {
                 let is_near = |it: &Volume| {
                     it.site.is_shared == first.site.is_shared && (it.site.is_shared || it.site.node == first.site.node)
                 };
-                claims.extend(
-                    self.volume(&other).is_ok_and(|volume| is_near(&volume) && is_member(&volume)).then_some(other),
-                );
+                // A host's folder cannot follow the others. The affinity of its volume speaks for it.
+                let is_tied = |it: &Volume| is_near(it) && (tie == Tie::Moment || !it.is_host) && is_member(it);
+                claims.extend(self.volume(&other).is_ok_and(|volume| is_tied(&volume)).then_some(other));
             }
             if claims.len() > GROUP_MAX {
                 return Err(Failure::Refused(Refusal::GroupTooLarge { claim: claim.clone(), most: GROUP_MAX }));

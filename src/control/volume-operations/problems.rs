@@ -10,12 +10,15 @@ use crate::cluster::listed;
 use crate::inventory::{ReadyNodes, Records};
 use crate::record::{Claim, Operation, Order, Phase, State, Status, Whereabouts};
 use crate::settings::{Destination, Settings};
+use crate::skipped::{Reason, Skipped};
 use crate::usage::Usage;
-use crate::volume::{Outcome, Volume};
+use crate::volume::{Outcome, Volume, WANTED};
 
 /// Claims that one finding names.
 const NAMED_MAX: usize = 5;
 const AFFECTED_MAX: usize = 20;
+/// Findings about unclaimed backups, beside one that counts the rest.
+const UNCLAIMED_MAX: usize = 20;
 
 /// The value of a metric for a claim.
 type Gauge<'a> = &'a dyn Fn(&Volume) -> i64;
@@ -25,6 +28,7 @@ pub struct Snapshot<'a> {
     pub settings: &'a Settings,
     pub is_drill: bool,
     pub volumes: Vec<Volume>,
+    pub skipped: Vec<Skipped>,
     /// The metrics need none.
     pub nodes: ReadyNodes,
     pub records: Records,
@@ -36,6 +40,8 @@ impl Snapshot<'_> {
         let mut all = Vec::new();
         self.of_repository(&mut all);
         self.of_backups(&mut all);
+        self.of_skipped(&mut all);
+        self.of_unclaimed(&mut all);
         self.of_nodes(&mut all);
         self.of_operations(&mut all);
         all
@@ -157,11 +163,77 @@ impl Snapshot<'_> {
         }
     }
 
+    fn of_skipped(&self, all: &mut Vec<Finding>) {
+        if !self.settings.is_enabled() || self.is_drill {
+            return;
+        }
+        let mut reasons = BTreeMap::<(Reason, bool), Vec<&Claim>>::new();
+        for skipped in self.skipped.iter().filter(|it| it.reason.has_data_at_risk()) {
+            reasons.entry((skipped.reason, skipped.is_requested)).or_default().push(&skipped.claim);
+        }
+        for ((reason, is_requested), claims) in reasons {
+            let Some(Claim { namespace, name }) = claims.first() else { continue };
+            let what = format!("no backup is made of {}: {reason}", first_of(&claims));
+            let (remedy, value) = match reason {
+                Reason::NotRequested => ("ask for backups, or opt out with the value false", true),
+                Reason::Ephemeral => ("set the annotation in the pod's template, or opt out", false),
+                Reason::NoNode => ("annotate the PersistentVolume, or opt out", false),
+                _ => ("back it up with another tool, and opt out", false),
+            };
+            let command = format!("kubectl annotate -n {namespace} pvc/{name} {WANTED}={value} --overwrite");
+            // A claim that asks for backups before its first pod runs gets its node later.
+            let is_fault = is_requested && reason != Reason::NoNode;
+            let finding = Finding::coded(Code::VolumeNotBackedUp, what, remedy).with_command(command);
+            all.push(about_claims(
+                finding.with_severity(if is_fault { Severity::Warning } else { Severity::Advice }),
+                &claims,
+            ));
+        }
+    }
+
+    fn of_unclaimed(&self, all: &mut Vec<Finding>) {
+        let (record, code) = (&self.records.unclaimed, Code::VolumeBackupUnclaimed);
+        if let Some(failure) = &record.failure {
+            let what = format!(
+                "new claims wait, because the search for backups that are newer than the snapshot fails: {failure}"
+            );
+            all.push(Finding::coded(
+                code,
+                what,
+                "correct the cause, or do without them with `coracle volume dismiss --all`",
+            ));
+        } else if record.since.is_some() {
+            let what = "the repository is being searched for claims that are newer than the snapshot";
+            all.push(Finding::coded(Code::VolumeRecovery, what, "wait").with_severity(Severity::Advice));
+        }
+        let groups = record.groups();
+        for group in groups.iter().take(UNCLAIMED_MAX) {
+            let has_begun = self.volumes.iter().any(|volume| group.claims.contains(&volume.claim));
+            let what = format!("{group}{}", if has_begun { "; a claim of that name is in use without it" } else { "" });
+            let finding = Finding::coded(code, what, "give it up with `coracle volume dismiss CLAIM`, or restore it");
+            all.push(about_claims(finding.with_command(group.command.clone()), &Vec::from_iter(&group.claims)));
+        }
+        let more = record.omitted + groups.iter().skip(UNCLAIMED_MAX).map(|group| group.claims.len()).sum::<usize>();
+        if more > 0 {
+            let what = format!("the repository has data of {more} more claims that the restored snapshot lacks");
+            let command = format!("coracle volume ls{}", if record.omitted > 0 { " --backups" } else { "" });
+            all.push(Finding::coded(code, what, "list them").with_command(command));
+        }
+    }
+
     /// The administrator decides whether a node is lost, so this only offers the way.
     fn of_nodes(&self, all: &mut Vec<Finding>) {
         let mut lost = BTreeMap::<(&str, &str), Vec<&Volume>>::new();
         for volume in self.volumes.iter().filter(|it| self.is_lost(it) && it.status().stored.is_some()) {
-            lost.entry((&volume.claim.namespace, &volume.site.node)).or_default().push(volume);
+            let (claim, node) = (&volume.claim, &volume.site.node);
+            if volume.is_pinned_host() {
+                let what = format!("the data of {claim} is on node {node}, which is not ready");
+                let remedy = "bring the node back, or add a machine under its name, or put the backup into a new claim";
+                let command = format!("coracle volume restore {claim} --as {}-restored", claim.name);
+                all.push(about(Finding::coded(Code::VolumeNodeLost, what, remedy).with_command(command), &[volume]));
+            } else {
+                lost.entry((&claim.namespace, node)).or_default().push(volume);
+            }
         }
         let other = self.nodes.iter().find(|(_, is_open)| **is_open).map_or("NODE", |(name, _)| name);
         for ((_, node), volumes) in lost {
@@ -317,16 +389,24 @@ fn flaw(volume: &Volume) -> Option<(Code, String)> {
     }
 }
 
-fn about(mut finding: Finding, volumes: &[&Volume]) -> Finding {
-    let reference = |it: &&Volume| Reference::new("v1", "PersistentVolumeClaim", &it.claim.namespace, &it.claim.name);
-    finding.object = volumes.first().map(reference).map(Box::new);
-    finding.affected = volumes.iter().skip(1).take(AFFECTED_MAX).map(reference).collect();
+fn about(finding: Finding, volumes: &[&Volume]) -> Finding {
+    about_claims(finding, &Vec::from_iter(volumes.iter().map(|volume| &volume.claim)))
+}
+
+fn about_claims(mut finding: Finding, claims: &[&Claim]) -> Finding {
+    let reference = |it: &&Claim| Reference::new("v1", "PersistentVolumeClaim", &it.namespace, &it.name);
+    finding.object = claims.first().map(reference).map(Box::new);
+    finding.affected = claims.iter().skip(1).take(AFFECTED_MAX).map(reference).collect();
     finding
 }
 
 fn named(volumes: &[&Volume]) -> String {
-    let first = listed(volumes.iter().take(NAMED_MAX).map(|volume| &volume.claim));
-    match volumes.len().saturating_sub(NAMED_MAX) {
+    first_of(&Vec::from_iter(volumes.iter().map(|volume| &volume.claim)))
+}
+
+fn first_of(claims: &[&Claim]) -> String {
+    let first = listed(claims.iter().take(NAMED_MAX));
+    match claims.len().saturating_sub(NAMED_MAX) {
         0 => first,
         more => format!("{first} and {more} more"),
     }
@@ -363,6 +443,7 @@ mod tests {
             settings: &settings,
             is_drill: false,
             volumes,
+            skipped: Vec::new(),
             nodes,
             records: Records::default(),
             now: at(NOW),
@@ -402,8 +483,16 @@ mod tests {
         let owner = json!([{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u", "controller": true}]);
         volume.request.metadata.owner_references = serde_json::from_value(owner).unwrap();
         let (volumes, nodes, records) = (vec![volume], ReadyNodes::new(), Records::default());
-        let findings =
-            Snapshot { settings: &settings, is_drill: false, volumes, nodes, records, now: at(NOW) }.problems();
+        let findings = Snapshot {
+            settings: &settings,
+            is_drill: false,
+            volumes,
+            skipped: Vec::new(),
+            nodes,
+            records,
+            now: at(NOW),
+        }
+        .problems();
         assert!(findings.len() == 1 && findings[0].what.contains(r#"is "yes": expected"#), "{findings:?}");
     }
 
@@ -427,6 +516,7 @@ mod tests {
             settings: &settings,
             is_drill: false,
             volumes: volumes.into(),
+            skipped: Vec::new(),
             nodes: ReadyNodes::new(),
             records: Records::default(),
             now: at(NOW),

@@ -222,6 +222,9 @@ pub struct State {
     pub created: Option<Timestamp>,
     /// The node that last wrote to it. From then on, a missing repository is an error.
     pub node: Option<String>,
+    /// When the last upload ended. A snapshot of the cluster thereby tells which backups are newer than it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_upload: Option<Timestamp>,
     /// When the schedule last began or ended to read all data.
     pub read_in_full: Option<Timestamp>,
     /// When a maintenance last began or ended.

@@ -9,12 +9,13 @@ use std::time::Duration;
 use coracle_apimachinery::client::Key;
 use coracle_controller_runtime::ReconcileError;
 use coracle_controllers::local_path::Site;
-use coracle_volume_types::Place;
+use coracle_volume_types::{Contents, Place};
 use futures::FutureExt;
 use futures::future::join_all;
 use jiff::Timestamp;
 use tokio::time::{Instant, sleep};
 
+use crate::catalog::NoBackup;
 use crate::cluster::{Failure, Outcome, listed};
 use crate::fallback::{Evidence, have_coexisted, retry_delay};
 use crate::former::Scope;
@@ -58,6 +59,9 @@ struct Pending {
 impl Run {
     pub async fn recover(&self, is_new_machine: bool, wait: Duration, gives_up_nodes: bool) -> Outcome {
         let cluster = &self.cluster;
+        if !cluster.all_volumes().any(|volume| volume.is_recovered()) {
+            return self.await_search().await;
+        }
         let has_repository = cluster.settings.is_enabled() || cluster.stored_access().await?.is_some();
         let gives_up = is_new_machine && has_repository;
         let deadline = Instant::now() + wait;
@@ -68,7 +72,7 @@ impl Run {
         let resumed = self.status.lock().pending.clone();
         let is_resumed = resumed.is_some();
         let mut left: Vec<_> = resumed
-            .unwrap_or_else(|| cluster.all_volumes().map(|volume| volume.claim).collect())
+            .unwrap_or_else(|| cluster.all_volumes().filter(Volume::is_recovered).map(|volume| volume.claim).collect())
             .into_iter()
             .map(|claim| {
                 let downloads = self.status.lock().downloads_of(&claim);
@@ -108,6 +112,7 @@ impl Run {
             self.progress(format!("Retrying: {}", obstacle(&left).unwrap_or_default()));
             tokio::time::sleep_until(next).await;
         }
+        self.await_search().await?;
         if failures.is_empty() { Ok(()) } else { Err(Refusal::Unrecovered(failures).into()) }
     }
 
@@ -252,6 +257,9 @@ impl Run {
     /// Without `gives_up`, a missing volume is sought until the `deadline`, since it may be on a node that the snapshot lacks.
     async fn recover_one(&self, claim: &Claim, census: &Census, gives_up: bool, deadline: Instant) -> Outcome {
         let (cluster, volume) = (&self.cluster, self.cluster.volume(claim)?);
+        if volume.is_host {
+            return Box::pin(self.recover_host(volume, census, gives_up)).await;
+        }
         let own = if volume.site.is_shared {
             cluster.any_node(&[&volume.site.node]).await?
         } else {
@@ -301,6 +309,46 @@ impl Run {
         Ok(())
     }
 
+    /// Restores a `local` or `hostPath` volume only into a folder without files.
+    async fn recover_host(&self, mut volume: Volume, census: &Census, gives_up: bool) -> Outcome {
+        let (cluster, claim, own) = (&self.cluster, volume.claim.clone(), volume.site.node.clone());
+        if !cluster.responds(&own).await {
+            if !gives_up {
+                self.result(format!("{claim} stays on node {own}, which does not respond"));
+                return Ok(());
+            }
+            if self.evidence(&own, false, census).loss().is_none() {
+                return Err(Refusal::NodeSilent { node: own }.into());
+            }
+            if volume.is_pinned_host() {
+                return Err(Refusal::HostLost { claim, node: own }.into());
+            }
+            // Nothing draws its pods to a node, so the data goes where they are.
+            let claims = std::slice::from_ref(&claim);
+            let used =
+                cluster.users(claims).into_iter().filter_map(|user| user.object.node.as_deref().map(str::to_owned));
+            let near: Vec<_> = self.followed_node(claims).into_iter().chain(used).collect();
+            let node = cluster.any_node(&Vec::from_iter(near.iter().map(String::as_str))).await?;
+            volume = cluster.relocate(&volume, &node).await?;
+        }
+        let (node, was_seen) = (volume.site.node.clone(), volume.data_seen().is_some());
+        match cluster.examine(&volume).await?.contents {
+            _ if self.has_switched(&volume) => Ok(()),
+            Contents::Files => {
+                self.result(format!("{claim} keeps the files that node {node} has in {}", volume.path()));
+                Ok(())
+            }
+            Contents::Empty if was_seen => Ok(()),
+            _ if !gives_up && !was_seen => Ok(()),
+            _ if !gives_up => Err(Refusal::NoHostData { claim, node, path: volume.path() }.into()),
+            _ => match Box::pin(self.restore_newest(&claim, node)).await {
+                // The snapshot may be older than its first backup, or it has never had data.
+                Err(Failure::NoBackup(NoBackup::None(_))) if !was_seen => Ok(()),
+                result => result,
+            },
+        }
+    }
+
     /// On its `own` node, or where the other volumes of its pods are or can be.
     async fn restore_lost(&self, claim: &Claim, own: Option<String>) -> Outcome {
         let cluster = &self.cluster;
@@ -322,7 +370,13 @@ impl Run {
                 None => cluster.any_node(&[]).await?,
             },
         };
-        let source = Source::Backup(Choice::Newest);
+        Box::pin(self.restore_newest(claim, node)).await
+    }
+
+    async fn restore_newest(&self, claim: &Claim, node: String) -> Outcome {
+        // The newest backup may be that of a later claim of this name, which the search must not list afterwards.
+        self.await_search().await?;
+        let (cluster, source) = (&self.cluster, Source::Backup(Choice::Newest));
         self.restore(
             &Restore { claims: vec![claim.clone()], source, node: Some(node), new_claim: None, force: true },
             true,
@@ -330,7 +384,8 @@ impl Run {
         .await?;
         // The former copies that the snapshot knows may have been lost with their disk.
         let _reservation = self.reserve(std::slice::from_ref(claim)).await;
-        cluster.tidy(cluster.volume(claim)?.name(), Scope::Verify).await.map(drop)
+        let volume = cluster.volume(claim)?;
+        self.attempts(&|| cluster.tidy(volume.name(), Scope::Verify).boxed()).await.map(drop)
     }
 
     /// Finds a volume that was moved after the snapshot; the caller has reserved it. Unless an administrator `has_named` the node,

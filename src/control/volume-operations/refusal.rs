@@ -5,6 +5,7 @@ use coracle_apimachinery::reading::Unreadable;
 
 use crate::cluster::{Failure, listed};
 use crate::record::Claim;
+use crate::skipped::Reason;
 use crate::usage::how_to_raise;
 use crate::volume::Outcome;
 
@@ -54,8 +55,38 @@ pub(crate) enum Refusal {
     NoClaim(Claim),
     #[error("the claim {0} has no volume yet")]
     Unbound(Claim),
-    #[error("the claim {0} has no local-path volume")]
-    NotLocal(Claim),
+    #[error("the claim {0} cannot be backed up, restored or moved: {1}")]
+    Unsupported(Claim, Reason),
+    #[error(
+        "{claim} has a local or hostPath volume, which stays on node {node}; `coracle volume restore {claim} --as NAME` puts \
+         its backup into a new claim"
+    )]
+    Immovable { claim: Claim, node: String },
+    #[error(
+        "its local or hostPath volume is bound to node {node}, which is lost; add a machine under that name, or restore it \
+         into a new claim with `coracle volume restore {claim} --as NAME`"
+    )]
+    HostLost { claim: Claim, node: String },
+    #[error("{path} on node {node} lacks its data; mount its disk, or run `coracle volume restore {claim}`")]
+    NoHostData { claim: Claim, node: String, path: String },
+    #[error(
+        "the pods of {claim} have left node {node}, whose directory is backed up; bring them back, or name their node in the \
+         annotation {} of the PersistentVolume",
+        crate::host::NODE
+    )]
+    PodsElsewhere { claim: Claim, node: String },
+    #[error("{path} on node {node} has files, which only `coracle volume restore {claim}` replaces")]
+    FolderHasFiles { claim: Claim, node: String, path: String },
+    #[error(
+        "{path} on node {node} is a mount point or a link, or contains a mount, so its files cannot be set aside; stop the \
+         pods and move the files away, or restore into a new claim with `coracle volume restore {claim} --as NAME`"
+    )]
+    MountPointHasFiles { claim: Claim, node: String, path: String },
+    #[error(
+        "node {node} has no disk mounted at {mount_point}, where the data was; mount it, or write to the disk above it with \
+         `coracle volume restore {claim} --force`"
+    )]
+    DiskMissing { claim: Claim, node: String, mount_point: String },
     #[error("the directory {path:?} overlaps with that of volume {volume}{}", released_hint(.is_released))]
     Overlap { path: String, volume: String, is_released: bool },
     #[error("the node {0:?} does not exist; `kubectl get nodes` shows the names")]
@@ -70,7 +101,7 @@ pub(crate) enum Refusal {
     ClaimExists(Claim),
     #[error("no node can take the volume")]
     NoNodeForClaim,
-    #[error("the backup's storage class {0:?} is no local-path class here")]
+    #[error("the storage class {0:?} is no local-path class here")]
     ForeignClass(String),
     #[error("the directory {0:?} is missing, so no former copy is touched")]
     OwnFolderMissing(String),

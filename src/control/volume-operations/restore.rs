@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use coracle_apimachinery::volume::HELD_BY;
 use coracle_controller_runtime::EventType;
+use coracle_volume_types::Contents;
 use futures::FutureExt;
 use jiff::Timestamp;
 use serde_json::json;
@@ -11,6 +12,7 @@ use serde_json::json;
 use crate::catalog::{self, Backup, NoBackup, ROOT};
 use crate::cluster::{Failure, Outcome, listed};
 use crate::doubt::{self, Receiver};
+use crate::host::{self, is_staging};
 use crate::job::{Invocation, Mount, TARGET};
 use crate::node::{Workspace, unexpected};
 use crate::pods::{Tie, User, claims_of, require_controllers};
@@ -43,7 +45,16 @@ impl Run {
         // The holds outlast an attempt and end with the operation, so that no pod writes to data that the next one replaces.
         let result = self.attempts(&|| self.restore_once(order, is_recovery).boxed()).await;
         self.is_switching.store(false, Ordering::Relaxed);
-        result
+        result?;
+        let volumes = order.claims.iter().filter_map(|claim| self.cluster.volume(claim).ok());
+        for volume in volumes.filter(|volume| self.has_switched(volume)) {
+            if volume.is_host {
+                let folder = self.attempts(&|| self.cluster.examine(&volume).boxed()).await?;
+                self.attempts(&|| self.cluster.record_seen(&volume, &folder).boxed()).await?;
+            }
+            self.settle(&volume.claim, None).await?;
+        }
+        Ok(())
     }
 
     /// Continues a failed restore that still holds some of the claims. An undo must not be applied to a volume twice.
@@ -122,6 +133,17 @@ impl Run {
             if !order.force {
                 self.require_one_backup(&all)?;
             }
+        }
+        for one in all.iter_mut().filter(|one| one.volume.is_host) {
+            Box::pin(self.check_host(order, one, is_recovery)).await?;
+        }
+        // No pod may see the work inside a mount point. It is empty, so they have nothing to serve meanwhile.
+        for Prepared { volume, .. } in all.iter().filter(|one| is_staging(&one.target.site.base)) {
+            self.hold(&claims).await?;
+            cluster.stop(std::slice::from_ref(&volume.claim), None, &is_spared).await?;
+            Box::pin(self.require_no_files(volume, is_recovery)).await?;
+        }
+        if order.source != Source::Former {
             for one in &mut all {
                 let blank = one.target.blank(&one.volume, one.backup.as_ref().map_or(0, |backup| backup.bytes));
                 let workspace = self.open(&one.target.site.node, vec![blank]).await?;
@@ -146,6 +168,9 @@ impl Run {
             let is_lost = !target.is_in_place && cluster.is_silent(node).await;
             cluster.stop(std::slice::from_ref(&volume.claim), is_lost.then_some(node), &is_spared).await?;
         }
+        for Prepared { volume, .. } in all.iter().filter(|one| is_recovery && one.volume.is_host) {
+            Box::pin(self.require_no_files(volume, is_recovery)).await?;
+        }
         self.is_switching.store(true, Ordering::Relaxed);
         for Prepared { volume, target, content, backup, is_missing } in &all {
             Box::pin(self.switch(volume, target, content)).await?;
@@ -161,14 +186,42 @@ impl Run {
             );
             self.result(format!(
                 "{claim} on node {node} has {what}{}",
-                if *is_missing || is_recovery { "" } else { &undo }
+                if *is_missing || is_recovery || is_staging(&target.site.base) { "" } else { &undo }
             ));
             self.add_backups(backup.as_slice());
         }
         Ok(())
     }
 
+    /// Refuses a host's folder that must not be written, and directs the data into one that cannot be exchanged.
+    async fn check_host(&self, order: &Restore, one: &mut Prepared, is_recovery: bool) -> Outcome {
+        let (volume, folder) = (&one.volume, self.cluster.examine(&one.volume).await?);
+        if let Some(refusal) = host::refusal(volume, &folder, one.backup.as_ref(), is_recovery, order.force) {
+            return Err(refusal.into());
+        }
+        if folder.is_fixed && order.source == Source::Former {
+            return Err(Refusal::NoFormerCopy(volume.claim.clone()).into());
+        }
+        if folder.is_fixed {
+            one.target.site = volume.staging();
+            // Only then does the node keep pods off an unfinished restore.
+            if volume.data_seen().is_none() {
+                self.cluster.record_seen(volume, &folder).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The pods may have written to a host's empty folder until they stopped.
+    async fn require_no_files(&self, volume: &Volume, is_recovery: bool) -> Outcome {
+        let folder = self.cluster.examine_unused(volume).await?;
+        host::refusal(volume, &folder, None, is_recovery, false).map_or(Ok(()), |refusal| Err(refusal.into()))
+    }
+
     async fn has_data(&self, volume: &Volume) -> bool {
+        if volume.is_host {
+            return self.cluster.examine(volume).await.is_ok_and(|folder| folder.contents == Contents::Files);
+        }
         let own = &volume.site.node;
         let node =
             if volume.site.is_shared { self.cluster.any_node(&[own]).await.unwrap_or_default() } else { own.clone() };
@@ -177,6 +230,10 @@ impl Run {
 
     /// Checks all that can be checked before any data is read.
     async fn plan(&self, order: &Restore, volume: Volume, is_recovery: bool) -> Outcome<Prepared> {
+        let volume = match &order.node {
+            Some(node) if volume.is_host && *node != volume.site.node => self.cluster.relocate(&volume, node).await?,
+            _ => volume,
+        };
         let (cluster, claim, own) = (&self.cluster, &volume.claim, &volume.site);
         let former = if order.source == Source::Former { Some(self.newest_former(&volume).await?) } else { None };
         let node = match (&order.node, &former) {
@@ -184,6 +241,9 @@ impl Run {
             _ if own.is_shared => cluster.any_node(&[&own.node]).await?,
             (None, Some(copy)) => copy.node.clone(),
             (None, None) if cluster.is_ready(&own.node) => own.node.clone(),
+            (None, None) if volume.is_pinned_host() => {
+                return Err(Refusal::HostLost { claim: claim.clone(), node: own.node.clone() }.into());
+            }
             (None, None) => {
                 return Err(Failure::Refused(Refusal::OwnNodeNotReady {
                     claim: claim.clone(),
@@ -191,6 +251,9 @@ impl Run {
                 }));
             }
         };
+        if volume.is_host && node != own.node {
+            return Err(volume.immovable());
+        }
         if !is_recovery {
             if node != own.node && !own.is_shared {
                 let group = claims_of(&cluster.group(claim, Tie::Node, &|_| true)?);
@@ -206,7 +269,11 @@ impl Run {
             self.require_one_moment(order, &volume)?;
         }
         let target = self.target(&volume, &node, former.as_ref().map(|copy| copy.base.as_str())).await?;
-        let is_missing = (node == own.node || own.is_shared) && !cluster.inspect(&node, volume.place()).await?.exists;
+        let is_missing = if volume.is_host {
+            matches!(cluster.examine(&volume).await?.contents, Contents::Missing | Contents::Blank)
+        } else {
+            (node == own.node || own.is_shared) && !cluster.inspect(&node, volume.place()).await?.exists
+        };
         Ok(Prepared {
             volume,
             target,
@@ -280,11 +347,15 @@ impl Run {
         let (uid, grants) = (self.cluster.namespace_uid(&claim.namespace)?, self.cluster.config_map(GRANTS).await?);
         let grant = grants.as_ref().and_then(|grants| annotation(&grants.data, &claim.namespace));
         let only = Some(uid.as_str()).filter(|uid| !grant.is_some_and(|grant| grant == "*" || grant == *uid));
-        let chosen: Result<&Backup, NoBackup> = catalog::choose(all, claim, only, choice, Timestamp::now());
-        let chosen = chosen?;
+        let own = self.cluster.namespace_uid("kube-system")?;
+        let all =
+            if matches!(choice, Choice::Id(_)) { all.to_vec() } else { catalog::without_rivals(all, claim, &own) };
+        // A recovery brings back what this cluster had.
+        let receiver =
+            catalog::Receiver { cluster: &own, namespace: only, needs_own: self.name.starts_with("recover-") };
+        let chosen = catalog::choose(&all, claim, receiver, choice, Timestamp::now())?;
         let allowed: Vec<_> =
             all.iter().filter(|it| it.claim == *claim && only.is_none_or(|uid| it.origin.namespace == uid)).collect();
-        let own = self.cluster.namespace_uid("kube-system")?;
         let claim_uid = self.cluster.request(claim).ok().and_then(|request| request.metadata.uid);
         let others =
             doubt::alternatives(&allowed, chosen, choice, Receiver { cluster: &own, claim: claim_uid.as_deref() });
@@ -315,6 +386,7 @@ impl Run {
         let Some(backup) = backup else {
             return self.cluster.work(workspace, coracle_volume_types::Action::Share).await.map(drop);
         };
+        self.note_download(backup).await?;
         if self.cluster.pruning.try_read().is_err() {
             self.progress("Waiting for the pruning of the repository".to_owned());
         }

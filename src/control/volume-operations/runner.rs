@@ -26,6 +26,7 @@ use crate::refusal::Refusal;
 use crate::run::{ATTEND_INTERVAL, INTERVAL, POLL_INTERVAL, Run};
 use crate::settings::{Destination, Settings};
 use crate::turns::NAMESPACES_MAX;
+use crate::unclaimed::SEARCH;
 use crate::volume::{STATUS, is_mixed};
 
 /// An operation that so many leaders have begun is given up.
@@ -212,7 +213,16 @@ impl Runner {
             }
             results.push(self.cluster.seek_backups_of_undeleted().await);
             results.push(self.expire(&operations).await);
-            results.push(self.cluster.submit_fills(&operations, &mut self.fills).await);
+            if self.cluster.settings.is_enabled() {
+                results.push(self.cluster.locate_requested().await);
+            }
+            match self.cluster.unclaimed().await {
+                Ok(unclaimed) => {
+                    results.push(self.cluster.submit_search(&unclaimed, &operations).await);
+                    results.push(self.cluster.submit_fills(&operations, &unclaimed, &mut self.fills).await);
+                }
+                Err(failure) => results.push(Err(failure)),
+            }
             self.next_scan = Instant::now() + if is_tidying { RETRY_DELAY } else { SCAN_INTERVAL };
             self.next_due = Instant::now();
         }
@@ -226,6 +236,13 @@ impl Runner {
     /// Records the repository and the recovery that this server was started with.
     async fn prepare(&self) -> Outcome {
         let cluster = &self.cluster;
+        let must_search = cluster.situation.recovery.is_some()
+            && cluster.settings.destination != Destination::Off
+            && (cluster.settings.is_enabled() || cluster.stored_access().await?.is_some());
+        // First, since another location resets the state, and applications may be creating claims already.
+        if must_search {
+            cluster.require_search().await?;
+        }
         match cluster.settings.destination {
             Destination::Off => cluster.forget_repository().await?,
             Destination::Unset => {}
@@ -233,7 +250,7 @@ impl Runner {
             _ => drop(cluster.access().await),
         }
         let Some(recovery) = &cluster.situation.recovery else { return Ok(()) };
-        if cluster.all_volumes().next().is_some() {
+        if must_search || cluster.all_volumes().any(|volume| volume.is_recovered()) {
             // The command's credentials are newer than the snapshot's.
             let is_in_bucket = cluster.stored_access().await?.is_some_and(|access| access.folder().is_none());
             if let Some(repository) = &recovery.repository
@@ -243,8 +260,7 @@ impl Runner {
                 cluster.adopt(repository.clone()).await?;
             }
             // The snapshot knows other backups than the repository has now.
-            if cluster.settings.is_enabled() {
-                cluster.create_namespace().await?;
+            if cluster.settings.is_enabled() && cluster.all_volumes().any(|volume| volume.is_recovered()) {
                 cluster.update_state(&|state| state.needs_listing = true).await?;
             }
             let order = Order::Recover {
@@ -374,12 +390,13 @@ impl Run {
     fn perform<'a>(&'a self, order: &'a Order) -> futures::future::BoxFuture<'a, Outcome> {
         match order {
             Order::Backup { claims, may_init } => self.back_up(claims, *may_init).boxed(),
+            Order::List { .. } if self.name.starts_with(SEARCH) => self.search().boxed(),
             Order::List { namespace, claims, choice } => {
                 self.show(namespace.as_deref(), claims, choice.as_ref()).boxed()
             }
             Order::Restore(order) => match &order.new_claim {
                 Some(name) => self.restore_as(order, name).boxed(),
-                None => self.restore(order, false).boxed(),
+                None => self.restore_or_create(order).boxed(),
             },
             Order::Fill { claim, uid } => self.fill(claim, uid).boxed(),
             Order::Move { claims, from, to, force } => {

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Failure, Outcome};
 use crate::former::encode;
+use crate::host::is_staging;
 use crate::node::{Workspace, unexpected};
 use crate::pods::{Tie, User};
 use crate::record::{Claim, NAMESPACE};
@@ -49,7 +50,7 @@ pub(crate) enum Content {
 
 impl Target {
     pub fn blank(&self, volume: &Volume, needed: u64) -> Blank {
-        Blank { place: place(&self.site), quota: volume.capacity(), needed }
+        Blank { place: place(&self.site), quota: if volume.is_host { 0 } else { volume.capacity() }, needed }
     }
 }
 
@@ -76,14 +77,22 @@ impl Run {
         {
             return Err(Failure::Refused(Refusal::TooManyCopies { claim: volume.claim.clone(), most }));
         }
-        cluster.require_own_folder(volume.name(), &own.node, &format!("{}/{}", own.base, own.folder))?;
+        cluster.require_own_folder(volume.name(), &own.node, &volume.path())?;
+        // The pods of a volume above it could also replace the new folder by a link.
+        if volume.is_host
+            && let Some((other, _)) = cluster.overlapping(volume)?.pop()
+        {
+            return Err(Refusal::Overlap { path: volume.path(), volume: other, is_released: false }.into());
+        }
         let present = match own.is_shared || own.node == node {
             true => Some(cluster.inspect(node, volume.place()).await?),
             false => None,
         };
         let base = match base {
             Some(base) => base.to_owned(),
-            None if own.is_shared || present.as_ref().is_some_and(|found| found.exists) => own.base.clone(),
+            None if own.is_shared || volume.is_host || present.as_ref().is_some_and(|found| found.exists) => {
+                own.base.clone()
+            }
             None => Site::new(&cluster.api, &volume.request, &cluster.class(&volume.request), node).await?.base,
         };
         let site = Site { node: node.to_owned(), base, ..own.clone() };
@@ -169,6 +178,9 @@ impl Run {
             }
             // That attempt may still be syncing, and exchange afterwards.
             self.bounded(&copy.node, uid, Action::Close).await?;
+            if is_here && is_staging(&copy.base) && self.cluster.unpack(volume).await? {
+                return Ok(true);
+            }
             if is_here && self.cluster.inspect(&copy.node, volume.place()).await?.inode == Some(*inode) {
                 return Ok(true);
             }
@@ -227,6 +239,9 @@ impl Run {
         let intended = FormerCopy { exchange: Some((self.uid.clone(), inode.unwrap_or(0))), ..replaced.clone() };
         record(&copies, &[&intended].into_iter().chain(&unfinished).collect::<Vec<_>>()).await?;
         let has_replaced = self.put(target, content, &replaced.aside).await?;
+        if is_staging(&target.site.base) && !cluster.unpack(volume).await? {
+            return Err(Failure::Interrupted(format!("the restored data of {} has disappeared", volume.claim)));
+        }
         copies.retain(|copy| !matches!(content, Content::Former(used) if used.aside == copy.aside));
         copies.extend(has_replaced.then_some(replaced));
         let mut patch = json!({});

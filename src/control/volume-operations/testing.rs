@@ -65,5 +65,6 @@ pub fn backup(time: &str, state: Outcome) -> Backup {
         confirmation: None,
         first_id: None,
         former_state: None,
+        mount_point: None,
     }
 }

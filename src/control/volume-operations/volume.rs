@@ -1,4 +1,4 @@
-//! A `local-path` volume with its claim. What decides about data is recorded on the PersistentVolume, which tenants cannot write.
+//! A volume with its claim. What decides about data is recorded on the PersistentVolume, which tenants cannot write.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +15,13 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::Failure;
 use crate::record::Claim;
+use crate::refusal::Refusal;
 use crate::settings::Settings;
+use crate::{host, skipped};
 
-/// On a claim: `false` opts out, and `true` opts an ephemeral claim in.
+/// On a claim: `false` opts out, and `true` opts an ephemeral, `local` or `hostPath` volume in.
 pub(crate) const WANTED: &str = "coracle.io/backup";
 pub(crate) const SCHEDULE: &str = "coracle.io/backup-schedule";
 /// A longer schedule is invalid.
@@ -40,6 +43,8 @@ const LATENESS: (SignedDuration, SignedDuration) = (SignedDuration::from_hours(1
 pub struct Volume {
     pub claim: Claim,
     pub site: Site,
+    /// It is a `local` or `hostPath` volume that an administrator has provided.
+    pub is_host: bool,
     pub(crate) object: PersistentVolume,
     pub(crate) request: PersistentVolumeClaim,
 }
@@ -125,12 +130,20 @@ impl BackupStatus {
 }
 
 impl Volume {
-    /// A claim can name any volume; only the volume's reference shows that it is its own.
+    /// `None` unless the volume is the claim's own, and a directory of a known node.
     pub(crate) fn new(object: PersistentVolume, request: PersistentVolumeClaim) -> Option<Self> {
-        let owner = object.spec.as_ref()?.claim_ref.as_ref()?;
         let claim = Claim { namespace: request.metadata.namespace.clone()?, name: request.metadata.name.clone()? };
-        let site = Site::of(&object).filter(|_| owner.uid.is_some() && owner.uid == request.metadata.uid)?;
-        Some(Self { claim, site, object, request })
+        let (site, is_host) = host::locate(&object).ok()?;
+        is_bound(&object, &request).then_some(Self { claim, site, is_host, object, request })
+    }
+
+    pub fn path(&self) -> String {
+        format!("{}/{}", self.site.base.trim_end_matches('/'), self.site.folder)
+    }
+
+    /// The refusal to give a host's folder another node.
+    pub(crate) fn immovable(&self) -> Failure {
+        Refusal::Immovable { claim: self.claim.clone(), node: self.site.node.clone() }.into()
     }
 
     pub fn name(&self) -> &str {
@@ -169,11 +182,12 @@ impl Volume {
 
     /// Whether it is backed up without being named.
     pub fn is_wanted(&self) -> bool {
-        let mut owners = self.request.metadata.owner_references.iter().flatten();
-        let is_ephemeral = owners.any(is_pod);
-        let wanted = annotation(&self.request.metadata.annotations, WANTED);
-        self.request.metadata.deletion_timestamp.is_none()
-            && wanted.and_then(|it| it.parse().ok()).unwrap_or(!is_ephemeral)
+        skipped::reason(&self.request.metadata, Ok(self.is_host)).is_none()
+    }
+
+    /// Whether a recovery looks for its data.
+    pub(crate) fn is_recovered(&self) -> bool {
+        !self.is_host || self.is_wanted() || self.data_seen().is_some()
     }
 
     /// Why an annotation of the claim is ignored.
@@ -239,6 +253,12 @@ impl FormerCopy {
     pub(crate) fn place(&self, folder: &str) -> Place {
         Place { base: self.base.clone(), folder: folder.to_owned() }
     }
+}
+
+/// A claim can name any volume; only the volume's reference shows that it is its own.
+pub(crate) fn is_bound(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+    let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.as_ref());
+    owner.is_some() && owner == claim.metadata.uid.as_ref()
 }
 
 /// Stands for a failed restore that the operation with this uid continues. It means nothing to later ones, since pods may have run.

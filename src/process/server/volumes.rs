@@ -10,7 +10,8 @@ use coracle_backup::offsite::Offsite;
 use coracle_backup::offsite::options::Options;
 use coracle_common::findings::{Code, Finding};
 use coracle_storage::objects::{ObjectError, Objects};
-use coracle_volume_operations::inventory::{self, ReadyNodes, Visitor};
+use coracle_volume_operations::coverage::Coverage;
+use coracle_volume_operations::inventory::{self, Claims, ReadyNodes, Visitor};
 use coracle_volume_operations::problems::Snapshot;
 use coracle_volume_operations::settings::Destination;
 use coracle_volume_operations::{Host, Recovery, Repository, Situation};
@@ -55,6 +56,11 @@ pub fn check(settings: &Settings) -> anyhow::Result<()> {
 /// Whether this repeats a restore on a new machine, which no start has followed.
 pub(crate) fn is_still_new(data_dir: &Path) -> bool {
     Memo::read(data_dir).pending.is_some() && noted(data_dir).is_some_and(|recovery| recovery.is_new_machine)
+}
+
+/// Whether the recovery of the volumes after a restore has yet to begin.
+pub fn is_recovery_noted(data_dir: &Path) -> bool {
+    noted(data_dir).is_some()
 }
 
 fn noted(data_dir: &Path) -> Option<Recovery> {
@@ -109,20 +115,32 @@ impl Volumes {
         text.append(&own.await.unwrap_or_default());
     }
 
+    /// Blocks.
+    pub(crate) fn coverage(&self) -> Result<Coverage, ObjectError> {
+        let scan = scanner(&self.cluster);
+        let state = inventory::records(&scan)?.state;
+        Ok(Coverage::of(&inventory::claims(&scan, "")?, state.as_ref(), self.settings.is_enabled()))
+    }
+
     /// `None` in a cluster that has never had an operation.
     fn snapshot(&self, needs_nodes: bool) -> Result<Option<Snapshot<'_>>, ObjectError> {
-        let objects = Objects::new(self.cluster.node.store().clone());
-        let scan = |kind: &Resource, namespace: &str, visit: Visitor<'_>| {
-            objects.scan_of(kind, namespace).raw(visit).map(Partial::skip_unreadable)
-        };
+        let scan = scanner(&self.cluster);
         let records = inventory::records(&scan)?;
         if !records.exist && !self.settings.is_enabled() {
             return Ok(None);
         }
-        let volumes = inventory::volumes(&scan, "")?;
+        let Claims { volumes, skipped } = inventory::claims(&scan, "")?;
         let nodes = if needs_nodes { inventory::ready_nodes(&scan)? } else { ReadyNodes::new() };
         let is_drill = drill::is_drill(&self.cluster);
-        Ok(Some(Snapshot { settings: &self.settings, is_drill, volumes, nodes, records, now: Timestamp::now() }))
+        Ok(Some(Snapshot {
+            settings: &self.settings,
+            is_drill,
+            volumes,
+            skipped,
+            nodes,
+            records,
+            now: Timestamp::now(),
+        }))
     }
 
     /// A note that outlasts its restore, because another server has prevailed or led, must not give up a node much later.
@@ -156,10 +174,21 @@ impl Host for Volumes {
             .map_err(|error| format!("{error:#}").replace("\n  ", " "))
     }
 
+    fn lacks_bucket_repository(&self) -> BoxFuture<'_, bool> {
+        async { matches!(self.offsite.has_volume_repository().await, Ok(false)) }.boxed()
+    }
+
     fn forget_recovery(&self) {
         if let Err(error) = note_recovery(&self.data_dir, None) {
             tracing::warn!(error = format!("{error:#}"), "failed to remove the note of a finished restore");
         }
+    }
+}
+
+fn scanner(cluster: &Cluster) -> impl Fn(&Resource, &str, Visitor<'_>) -> Result<(), ObjectError> {
+    let objects = Objects::new(cluster.node.store().clone());
+    move |kind: &Resource, namespace: &str, visit: Visitor<'_>| {
+        objects.scan_of(kind, namespace).raw(visit).map(Partial::skip_unreadable)
     }
 }
 

@@ -1,11 +1,14 @@
 //! Backups, restores and moves of volumes, with the real restic. Only `moves` and `deleted` need none.
 
 mod backups;
+mod claims;
 mod damage;
 mod deleted;
 mod disasters;
 mod faults;
 mod moves;
+mod proof;
+mod recovery;
 
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};

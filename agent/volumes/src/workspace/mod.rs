@@ -7,11 +7,13 @@
 //! | `resting` | the parts of a volume that such a copy mounts instead |
 //! | `transfer`, `pipe` | the passes of a move, and their way to and from the leader |
 //! | `exchange` | puts a folder in the place of a volume, and sets aside what was there |
+//! | `host_folder` | what the folder of a `local` or `hostPath` volume holds, and the filling of a mount point |
 //!
 //! Each workspace has a thread, which removes it once it is closed and its actions have ended.
 
 mod exchange;
 mod hooks;
+pub(crate) mod host_folder;
 mod pipe;
 mod resting;
 mod stage;
@@ -214,6 +216,15 @@ impl Workspaces {
             Action::Inspect { place } => found(&locate(host, place)?.path()?),
             Action::SetAside { place, aside } => exchange::set_aside(node, &locate(host, place)?, aside),
             Action::Release { place } => exchange::release(&locate(host, place)?),
+            Action::Examine { place, seen } => {
+                Ok(Reply::Examined(host_folder::examine(&node.pods_dir, &locate(host, place)?.path()?, *seen)?))
+            }
+            Action::Unpack { place } => {
+                let path = existing(host, place)?;
+                require_unused(node, &path)?;
+                host_folder::unpack(&path)?;
+                Ok(Reply::Done)
+            }
         }
     }
 
@@ -335,6 +346,9 @@ fn reported(tree::Survey { files, bytes, holes, length, fingerprint, quiet_secon
 }
 
 fn locate(host: &VolumeHost, types::Place { base, folder }: &types::Place) -> Result<Place, VolumeError> {
+    if base == "/" {
+        return Ok(Place { base: base.into(), is_in_storage: false, ..Place::new(host, "", folder)? });
+    }
     let path = super::k3s_paths::resolve(host, format!("{base}/{folder}"))?;
     let base = path.strip_suffix(folder.as_str()).and_then(|base| base.strip_suffix('/')).unwrap_or(base);
     Place::new(host, base, folder)

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use coracle_volume_types::{Action, Blank, FailureKind, LEASE, Place, Reply, Request, Staged, Survey};
+use coracle_volume_types::{
+    Action, Blank, Contents, FailureKind, HostFolder, LEASE, Place, Reply, Request, STAGING, Staged, Survey,
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -50,6 +52,8 @@ pub struct Disk {
     pub verdict: Option<bool>,
     /// The length that its surveys report. restic always finds none.
     pub length: u64,
+    /// Each volume is the root of a disk.
+    pub has_mount_points: bool,
     inodes: u64,
 }
 
@@ -131,6 +135,13 @@ impl Disk {
             Action::Release { place } => {
                 self.folders.remove(&path(&place));
             }
+            Action::Examine { place, seen } => return Ok(Reply::Examined(self.examine(&path(&place), seen))),
+            Action::Unpack { place } => {
+                self.require_unused(&path(&place))?;
+                if let Some(staged) = self.folders.remove(&staged(&path(&place))) {
+                    self.write(&path(&place), staged.data);
+                }
+            }
         }
         Ok(Reply::Done)
     }
@@ -198,6 +209,19 @@ impl Disk {
         ]
     }
 
+    fn examine(&self, path: &str, seen: Option<u64>) -> HostFolder {
+        let contents = match self.folders.get(path) {
+            None => Contents::Missing,
+            Some(_) if self.folders.contains_key(&staged(path)) => Contents::Unfinished,
+            Some(Folder { data: Some(_), .. }) => Contents::Files,
+            Some(_) if seen.is_some() => Contents::Blank,
+            Some(_) => Contents::Empty,
+        };
+        let is_fixed = self.has_mount_points && contents != Contents::Missing;
+        let mount_point = if is_fixed { path } else { "/" }.to_owned();
+        HostFolder { contents, is_fixed, is_used: self.require_unused(path).is_err(), mount_point, observed: 2 }
+    }
+
     fn found(&self, path: String) -> Reply {
         Reply::Found { inode: self.folders.get(&path).map(|folder| folder.inode), path, free_bytes: None }
     }
@@ -208,5 +232,9 @@ pub fn in_base(folder: &str) -> String {
 }
 
 fn path(place: &Place) -> String {
-    in_base(&place.folder)
+    if place.base.is_empty() { in_base(&place.folder) } else { format!("{}/{}", place.base, place.folder) }
+}
+
+fn staged(path: &str) -> String {
+    format!("{path}/{}/{}", STAGING.0, STAGING.1)
 }

@@ -24,6 +24,10 @@ impl Host for Server {
         Ok(Repository { location: "s3:bucket".to_owned(), ..Repository::default() })
     }
 
+    fn lacks_bucket_repository(&self) -> BoxFuture<'_, bool> {
+        ready(false).boxed()
+    }
+
     fn forget_recovery(&self) {}
 }
 

@@ -6,15 +6,18 @@
 //! | here | the operations, and what must hold after them |
 //! | `neighbours` | what other namespaces and nodes can do to a backup, and to its cost |
 //! | `choice` | which backup a restore may take, and what it reports about it |
+//! | `hosts`, `unclaimed` | `local` and `hostPath` volumes; the backups that a restored snapshot lacks |
 //! | `leader` | the terms |
 //! | `world` | the model of the cluster, and what must hold after every request |
 //! | `disk`, `snapshots` | its nodes and repository |
 
 mod choice;
 mod disk;
+mod hosts;
 mod leader;
 mod neighbours;
 mod snapshots;
+mod unclaimed;
 mod world;
 
 use std::collections::BTreeSet;
@@ -36,7 +39,7 @@ use crate::volume::Volume;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(60);
-const READS: [&str; 4] = ["GET ", "inspect ", "survey ", "digest "];
+const READS: [&str; 5] = ["GET ", "inspect ", "examine ", "survey ", "digest "];
 
 struct Scenario {
     world: World,

@@ -27,7 +27,7 @@ use crate::volume::Outcome;
 const ENDLESS_HOOK: &str = r#""stage":{"namespace":"first""#;
 const ENDLESS_UPLOAD: &str = "--host=first";
 
-pub struct Site(Arc<Mutex<World>>);
+pub struct Site(pub Arc<Mutex<World>>);
 
 impl World {
     /// Adds claims with volumes on `n1`, each with its pod.
@@ -74,7 +74,7 @@ impl Site {
         status(&self.0.lock())
     }
 
-    async fn reaches(&self, condition: impl Fn(&World) -> bool) -> bool {
+    pub async fn reaches(&self, condition: impl Fn(&World) -> bool) -> bool {
         for _ in 0..300 {
             sleep(POLL_INTERVAL).await;
             if condition(&self.0.lock()) {
@@ -364,6 +364,7 @@ fn a_scrape_reads_each_object_once_and_keeps_no_part_whose_size_a_tenant_chooses
             settings: &testing::settings(),
             is_drill: false,
             volumes: inventory::volumes(&scan, "").unwrap(),
+            skipped: Vec::new(),
             nodes: ReadyNodes::new(),
             records: inventory::records(&scan).unwrap(),
             now: jiff::Timestamp::now(),

@@ -67,8 +67,11 @@ impl World {
         }
         world.store.merge("secrets", NAMESPACE, SECRET, &json!({}));
         world.store.merge("replicasets", "shop", POD, &json!({"spec": {"template": {"spec": pod_spec(None)}}}));
-        let backups =
-            CLAIMS.map(|name| Backup { claim: claim(name), ..testing::backup("01-01T00", Outcome::Consistent) });
+        let backups = CLAIMS.map(|name| {
+            let mut backup = Backup { claim: claim(name), ..testing::backup("01-01T00", Outcome::Consistent) };
+            backup.origin.claim = format!("earlier-{name}");
+            backup
+        });
         let mut tags = catalog::tags(&backups, true);
         tags.push(CONSISTENT.to_owned());
         world.snapshots.add(PAST.to_owned(), tags, CLAIMS.map(|name| unwritten(name, Lineage::Earlier)).to_vec());
@@ -111,6 +114,7 @@ impl World {
             ["namespaces", _, "configmaps"] => {
                 let mut map = call.json();
                 let name = format!("{}{}", map["metadata"]["generateName"].as_str().unwrap(), self.requests);
+                let name = map["metadata"]["name"].as_str().map_or(name, str::to_owned);
                 map["metadata"]["name"] = json!(name);
                 Ok(self.store.merge("configmaps", NAMESPACE, &name, &map).into_bytes())
             }
@@ -219,6 +223,10 @@ impl World {
             return None;
         }
         let node = nodes.pop_first()?;
+        let disk = self.disk(&node);
+        if disk.has_mount_points && CLAIMS.iter().any(|name| disk.read(&in_base(name)).is_none()) {
+            return None;
+        }
         let spec = pod_spec(Some(node.as_str()));
         let pod = json!({"metadata": controlled_by("ReplicaSet", POD), "spec": spec, "status": {"phase": "Running"}});
         self.store.merge("pods", "shop", POD, &pod);

@@ -28,7 +28,7 @@ const PICKUP_TIMEOUT: Duration = Duration::from_secs(60);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) struct Session {
-    client: Client,
+    pub client: Client,
     pub output: Output,
 }
 
@@ -103,7 +103,8 @@ impl Session {
             Output::Json => terminal::print_json(&operation)?,
             Output::Table if is_list => {
                 if status.phase == Phase::Succeeded {
-                    super::list::print_backups(&status.backups);
+                    let system: Value = self.client.call(Method::GET, &NAMESPACES.object("", "kube-system"), &())?;
+                    super::list::print_backups(&status.backups, system["metadata"]["uid"].as_str().unwrap_or_default());
                 }
                 status.results.iter().for_each(print_line);
             }

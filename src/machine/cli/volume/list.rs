@@ -76,7 +76,7 @@ impl Row {
     fn cells(&self) -> [String; 8] {
         let last =
             self.last_backup.map(|time| format!("{} ago", age(Timestamp::now().duration_since(time).as_secs().max(0))));
-        let state = if self.opted_out { "opted out" } else { self.state.map_or("-", Outcome::as_str) };
+        let state = if self.opted_out { "not backed up" } else { self.state.map_or("-", Outcome::as_str) };
         let copies = self.former_copies.iter().map(|copy| copy.node.as_str()).collect::<Vec<_>>().join(",");
         let or_dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
         let Claim { namespace, name } = self.claim.clone();

@@ -3,6 +3,7 @@
 mod deleted;
 mod follow;
 mod list;
+mod unclaimed;
 
 use std::process::ExitCode;
 
@@ -10,6 +11,7 @@ use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use coracle_apimachinery::names;
 use coracle_volume_operations::record::{Choice, Claim, Maintenance, Order, Restore, Source};
+use coracle_volume_operations::skipped::Reason;
 use coracle_volume_operations::volume::FormerCopy;
 use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
@@ -37,7 +39,7 @@ pub struct VolumeArgs {
 
 #[derive(Debug, Subcommand)]
 enum VolumeCommand {
-    /// List the local-path volumes and running operations, or the backups of some claims
+    /// List the volumes, the claims that are not backed up and running operations, or the backups of some claims
     #[command(visible_alias = "list")]
     Ls {
         /// Claims whose backups to list; they need not exist any more
@@ -90,6 +92,15 @@ enum VolumeCommand {
         #[arg(value_name = "NAMESPACE")]
         name: String,
     },
+    /// Stop reporting the backups of claims that a restored snapshot lacks, and stop filling new claims from them
+    Dismiss {
+        /// Claims as `coracle volume ls` names them; their backups stay for a year
+        #[arg(value_name = "CLAIM", required_unless_present = "all", conflicts_with = "all")]
+        claims: Vec<String>,
+        /// Dismiss all, in --namespace if given
+        #[arg(long)]
+        all: bool,
+    },
     /// Check and repair the repository, and apply the retention now
     Check {
         /// Read all data instead of a 26th of it, and permanently delete what cannot be read
@@ -136,9 +147,12 @@ struct RestoreArgs {
     /// Restore on this node; if the volume's own node does not respond, its pods are deleted without waiting for it
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// Also delete pods without a controller, restore only some claims of a pod, and restore on a node that does not admit the pods
+    /// Also delete pods without a controller, restore only some claims of a pod, restore on a node that does not admit the pods, and write to a directory whose disk is not mounted
     #[arg(long, conflicts_with = "new_claim")]
     force: bool,
+    /// First create the namespace if it is missing, and let it use the backups of its predecessors
+    #[arg(long, conflicts_with_all = ["undo", "empty"])]
+    grant: bool,
     /// Restore without prompting; the prompt appears only on a terminal
     #[arg(long, short)]
     yes: bool,
@@ -168,11 +182,17 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
             Order::List { namespace, claims: claims.into_iter().map(|claim| claim.name).collect(), choice: None }
         }
         VolumeCommand::Backup { claims, init } if claims.is_empty() => {
-            let all: Vec<_> =
-                session.volumes(namespace)?.into_iter().filter(|it| it.is_wanted()).map(|it| it.claim).collect();
+            let found = session.claims(namespace)?;
+            let all = found.wanted();
+            for skipped in found.skipped.iter().filter(|it| it.reason != Reason::NoNode) {
+                match args.output {
+                    Output::Table => print_line(skipped),
+                    Output::Json => eprintln!("{skipped}"),
+                }
+            }
             ensure!(
                 !all.is_empty(),
-                "there is no local-path volume to back up in {}",
+                "there is no volume to back up in {}",
                 namespace.map_or("the cluster".to_owned(), |name| format!("a namespace {name:?}"))
             );
             Order::Backup { claims: all, may_init: init }
@@ -180,6 +200,9 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
         VolumeCommand::Backup { claims, init } => Order::Backup { claims: named(&claims)?, may_init: init },
         VolumeCommand::Restore(restore) => {
             let mut order = restore.order(of_one_namespace(named(&restore.claims)?)?)?;
+            if let Some(claim) = order.claims.first().filter(|_| restore.grant) {
+                session.create_and_grant(&claim.namespace)?;
+            }
             if order.new_claim.is_none() && !restore.yes && terminal::is_interactive() {
                 session.preview(&mut order)?;
                 terminal::consent_if_attended(
@@ -210,12 +233,21 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
             session.grant(checked("namespace", &name, names::dns1123_label)?)?;
             return done(args.output, &format!("The namespace {name} may restore the backups of its predecessors."));
         }
+        VolumeCommand::Dismiss { claims, .. } => {
+            let count = session.dismiss(&named(&claims)?, namespace)?;
+            return done(args.output, &format!("Claims whose backups are dismissed: {count}."));
+        }
         VolumeCommand::Cancel { name, yes } => {
             session.cancel(&name, yes)?;
             return done(args.output, &format!("The operation {name} is removed."));
         }
     };
     session.perform(&order)
+}
+
+/// Has the leader perform an operation, and prints its results.
+pub(super) fn perform(instance: &Instance, order: &Order) -> anyhow::Result<()> {
+    Session::open(instance, Output::Table)?.perform(order).map(drop)
 }
 
 impl RestoreArgs {
