@@ -36,6 +36,7 @@
 //! | [`kubeconfigs`] | issues and revokes credentials for other machines |
 //! | [`identities`] | in-process clients under their own identities |
 //! | `images` | connects the registry of pushed images to the API and the peers |
+//! | `saved_images` | the imported images of nodes in recovery points |
 //! | `evidence` | connects the collection of evidence to the API and the peers |
 //! | `ingress_feed` | what nodes read for their ingress proxies |
 //! | `relay` | connects [`coracle_relay`] to this server's port, store and tunnels |
@@ -68,6 +69,7 @@
 //! | recovery | `server/recovery.json` | with the listener | with `shutdown` |
 //! | dispute | the record of a disputed reset | with the listener | if there is no reset or it was kept, or by restarting the server |
 //! | client writes | the record of the last one | with the listener | with `shutdown` |
+//! | backup check | its record, while this server leads | with the listener, if there is a destination | with `shutdown` |
 //! | peering | nothing | with the listener | with `shutdown` |
 //! | offers | a connection to each peer that does not dial this server | with the listener | with `shutdown` |
 //! | state hash | nothing | with the listener | with `shutdown`, or by restarting the server |
@@ -129,6 +131,7 @@ pub mod reset;
 pub mod revocation;
 pub mod rotation;
 mod running;
+mod saved_images;
 pub mod security;
 pub mod settings;
 pub mod standby;

@@ -146,6 +146,7 @@ impl Server {
             footprints: api.footprints().clone(),
             machines,
             images,
+            saved_images: Default::default(),
             probes: Default::default(),
             evidence: Default::default(),
             restart: restart.clone(),
@@ -173,6 +174,7 @@ impl Server {
         metrics::attach(&admin);
         crate::ingress_feed::attach(&api, &cluster.node, &settings);
         coracle_apiserver::nodes::deleted_pods::attach(&api);
+        crate::saved_images::attach(&admin);
         crate::kubelet_certificates::attach(&admin, &security.keys);
         metrics::start_ports(&api, &cluster.node, &settings.node);
         let of_callbacks = protocols.with_only(protocols::PEER, serve_peers(&cluster, Reach::Callback));

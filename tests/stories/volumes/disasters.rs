@@ -5,11 +5,12 @@ use std::process::Command;
 
 use serde_json::json;
 
-use super::{BANK, IMAGE, Site, UNSCHEDULED, audit};
+use super::{BANK, IMAGE, Site, UNSCHEDULED, audit, deployment};
 use crate::assert_eventually;
 use crate::cluster::agents::node_is;
 use crate::cluster::hosts::Role;
 use crate::harness::run;
+use crate::image::ImageFiles;
 use crate::offsite::Storage;
 
 /// The archives in `tests/releases` that hold the backup of a volume.
@@ -17,7 +18,7 @@ const RELEASES_WITH_BACKUPS: [&str; 2] = ["20c042b", "08d1eb7"];
 
 impl Site {
     /// Ends the machine with its pods and its disk.
-    fn destroy(&mut self, host: usize) {
+    pub(super) fn destroy(&mut self, host: usize) {
         self.cluster.hosts[host].kill9();
         let data_dir = self.cluster.hosts[host].data_dir();
         assert_eq!(crate::run_dir::uninstall(&data_dir), None);
@@ -222,4 +223,61 @@ fn the_volume_of_a_silent_agent_is_restored_only_when_its_node_is_deleted() {
     site.kubectl("delete node a1");
     site.await_pod("app", Some("s2"));
     assert!(audit(&site.folder("db")).unwrap() >= ticks);
+}
+
+#[test]
+fn imported_images_come_back_from_the_backup_without_a_command() {
+    let mut site = Site::empty();
+    let (backups, passphrase) =
+        (site.path("backups"), format!("--snapshot-passphrase-file={}", site.path("passphrase")));
+    let flags = [format!("--backup-to={backups}"), passphrase.clone(), IMAGE.into(), UNSCHEDULED.into()];
+    let flags = flags.each_ref().map(String::as_str);
+    let (server, agent) = (site.cluster.add(Role::Server, &flags), site.cluster.add(Role::Agent, &[]));
+    for (host, name) in [(server, "restic:test"), (agent, "app:1"), (agent, "unused:1")] {
+        let data_dirs = [site.cluster.hosts[host].data_dir()];
+        std::fs::create_dir_all(&data_dirs[0]).unwrap();
+        let files = ImageFiles::shell_in(site.dir.path().join("image"), &["sleep"]);
+        files.script("/bin/name", name).import_into(&data_dirs, name, json!({"Env": ["PATH=/bin"]}));
+    }
+    site.cluster.start(server);
+    site.cluster.wait_ready(server);
+    site.cluster.start(agent);
+    let deploy = |site: &Site, name: &str, image: &str| {
+        let mut workload = deployment(name, image, &["sleep", "100000"], &[], &json!({}));
+        workload["spec"]["template"]["spec"]["containers"][0]["imagePullPolicy"] = json!("Never");
+        site.cluster.apply(0, &workload.to_string());
+    };
+    node_is(&mut site.cluster, 0, server, "True");
+    site.kubectl("cordon s1");
+    deploy(&site, "app", "app:1");
+    site.await_pod("app", Some("a1"));
+    let back_up = |site: &Site| {
+        site.cluster.hosts[0].coracle(&["snapshot", "save"]).unwrap();
+        run(Command::new("find").arg(format!("{backups}/files")).args(["-size", "+200k", "-printf", "%p %T@\n"])).stdout
+    };
+    let layers = back_up(&site);
+    assert_eq!(String::from_utf8_lossy(&layers).lines().count(), 2);
+
+    // A point that is taken while the only node with the image is away still has it, and sends nothing again.
+    site.destroy(agent);
+    assert_eq!(back_up(&site), layers);
+    site.kubectl("delete node a1");
+    site.kubectl("delete pods --all --force");
+    site.cluster.start(agent);
+    site.await_pod("app", Some("a1"));
+    assert_eq!(back_up(&site), layers);
+
+    [agent, server].into_iter().for_each(|host| site.destroy(host));
+    let host = site.cluster.add(Role::Server, &flags);
+    site.cluster.hosts[host].coracle(&["snapshot", "restore", &backups, &passphrase]).unwrap();
+    site.cluster.hosts.swap(0, host);
+    site.cluster.start(0);
+    site.cluster.wait_ready(0);
+    site.kubectl("delete node s1 a1");
+    site.kubectl("delete pods --all --force");
+    deploy(&site, "restic", "restic:test");
+    for (app, name) in [("app", "app:1"), ("restic", "restic:test")] {
+        let pod = site.await_pod(app, Some("s2"));
+        assert!(site.kubectl(&format!("exec {pod} -- busybox cat /bin/name")).contains(name));
+    }
 }

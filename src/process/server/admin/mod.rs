@@ -14,10 +14,14 @@
 //! | [`next_start`] | `next-start`: whether this server would start with other settings |
 //! | `delegation` | which snapshot requests need `cluster-admin` |
 //! | [`offsite`] | `snapshots/s3`: copies in S3 |
+//! | [`coverage`] | what a recovery would bring back |
+//! | [`backup_check`] | opens the newest recovery point as a new machine would |
 //! | [`certificates`] | `certificates`: when they end, and new ones |
 
+pub mod backup_check;
 pub mod certificates;
 pub(crate) mod checks;
+pub mod coverage;
 mod delegation;
 pub mod disk_usage;
 pub mod endpoints;
@@ -78,6 +82,8 @@ pub struct Admin {
     pub machines: coracle_upgrade::machines::Machines,
     /// The images that were pushed to the cluster.
     pub images: Arc<coracle_registry::Registry>,
+    /// Which imported images the backup has.
+    pub(crate) saved_images: Arc<crate::saved_images::CatalogCache>,
     /// What the nodes last reported about their network.
     pub(crate) probes: network::History,
     /// The evidence that nodes and servers last reported.

@@ -1,0 +1,255 @@
+//! Which images a recovery point holds, and which node gets which of them back.
+//!
+//! Nothing proves that what a node sends is the image that its name stands for. A server is trusted with everything anyway, but an
+//! agent must not choose what other nodes run. So a copy goes only to these nodes:
+//!
+//! | the copy | who gets it |
+//! | --- | --- |
+//! | any | a node of the same name that has another image store |
+//! | a server's image of restic | every node |
+//! | another one of a server | after a restore, a node with a pod that names it, if a node that had it is lost |
+//! | another one of a lost agent | the same, for a tag that no node has pulled, in the namespaces that ran it there |
+//!
+//! In the last two cases all nodes that had the name must agree on the image.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_apimachinery::ordering::Gather;
+use coracle_image_format::archive::digest_of;
+use coracle_image_format::reference::is_digest;
+use coracle_image_format::saved::{ImageRequest, Inventory, Offer, SavedImage, StoreIdentity};
+use serde::{Deserialize, Serialize};
+
+use super::demand::Demand;
+
+/// The bytes of the packed layers that a point holds for one node.
+const MAX_LAYER_BYTES: u64 = 20 << 30;
+/// The bytes of the descriptions that a point holds for one node.
+pub(super) const MAX_DESCRIPTION_BYTES: usize = 1 << 20;
+/// The images that one message names.
+const MAX_NAMED: usize = 3;
+
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Catalog {
+    pub copies: Vec<NodeCopy>,
+    /// The names in demand that some node has pulled from a registry.
+    pulled: BTreeSet<String>,
+}
+
+/// An image as one node had it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct NodeCopy {
+    pub node: String,
+    pub is_server: bool,
+    store: StoreIdentity,
+    /// The incarnation of the cluster in which the node last described it.
+    incarnation: Option<u64>,
+    /// Each name under which a pod has used it on that node, with the pod's namespace.
+    users: BTreeSet<(String, String)>,
+    pub image: SavedImage,
+}
+
+/// What a node has reported for one backup.
+#[derive(Debug, Default)]
+pub(super) struct Report {
+    pub is_server: bool,
+    /// It has only the names in demand.
+    pub inventory: Inventory,
+    pub images: Vec<SavedImage>,
+    /// The names that it could not describe, with the causes.
+    pub failures: BTreeMap<String, String>,
+}
+
+/// By node. An error is the reason why the node has reported nothing.
+pub(super) type Reports = BTreeMap<String, Result<Report, String>>;
+
+/// What a server knows about a node's [`ImageRequest`].
+pub(super) struct Circumstances<'a> {
+    pub node: &'a str,
+    /// The pod of the request is on that node, and names the image.
+    pub has_pod: bool,
+    pub is_restic: bool,
+    pub incarnation: Option<u64>,
+    pub connected: &'a [String],
+}
+
+impl Report {
+    pub fn has(&self, name: &str) -> bool {
+        self.images.iter().any(|image| image.has_name(name))
+    }
+}
+
+impl Catalog {
+    /// The catalog of the next point, and sentences about what it lacks.
+    pub fn renew(&self, demand: &Demand, reports: &Reports, incarnation: Option<u64>) -> (Catalog, Vec<String>) {
+        let mut next = Catalog::default();
+        for (node, report) in reports {
+            let Ok(report) = report else {
+                next.pulled.extend(self.pulled.iter().filter(|name| demand.names.contains_key(*name)).cloned());
+                continue;
+            };
+            next.pulled.extend(report.inventory.pulled.iter().cloned());
+            next.copies.extend(report.images.iter().map(|image| NodeCopy {
+                node: node.clone(),
+                is_server: report.is_server,
+                store: report.inventory.store.clone(),
+                incarnation,
+                users: self.users(demand, node, image),
+                image: image.clone(),
+            }));
+        }
+        next.copies.extend(self.copies.iter().filter(|copy| copy.is_still_needed(demand, reports)).cloned());
+        let mut omitted = next.enforce_limits();
+        omitted.extend(next.gaps(demand, reports));
+        (next, omitted)
+    }
+
+    /// Earlier users still count, because the pods of a CronJob are gone for most of the time.
+    fn users(&self, demand: &Demand, node: &str, image: &SavedImage) -> BTreeSet<(String, String)> {
+        let earlier = self.copies.iter().filter(|copy| copy.node == node).flat_map(|copy| &copy.users);
+        let mut users: BTreeSet<_> = earlier.filter(|(name, _)| image.has_name(name)).cloned().gather();
+        for name in &image.names {
+            let namespaces = demand.names.get(name).and_then(|nodes| nodes.get(node));
+            users.extend(namespaces.into_iter().flatten().map(|namespace| (name.clone(), namespace.clone())));
+        }
+        users
+    }
+
+    /// Drops the last copies of each node that exceeds a limit.
+    fn enforce_limits(&mut self) -> Vec<String> {
+        #[derive(Default)]
+        struct Usage {
+            layers: BTreeSet<(String, u64)>,
+            descriptions: usize,
+            dropped: Vec<String>,
+        }
+        let mut usages: BTreeMap<String, Usage> = BTreeMap::new();
+        self.copies.retain(|copy| {
+            let usage = usages.entry(copy.node.clone()).or_default();
+            let mut layers = usage.layers.clone();
+            layers.extend(copy.image.layers.iter().map(|layer| (layer.digest.clone(), layer.size)));
+            let bytes = layers.iter().map(|(_, size)| *size).fold(0, u64::saturating_add);
+            let descriptions = usage.descriptions + encoded(&copy.image).len();
+            if bytes > MAX_LAYER_BYTES || descriptions > MAX_DESCRIPTION_BYTES {
+                usage.dropped.push(copy.image.names.first().unwrap_or(&copy.image.id).clone());
+                return false;
+            }
+            usage.layers = layers;
+            usage.descriptions = descriptions;
+            true
+        });
+        usages.retain(|_, usage| !usage.dropped.is_empty());
+        let explain = |(node, usage): (&String, &Usage)| {
+            format!(
+                "the imported images of node {node} exceed {} GiB, or their configurations {} MiB, so {} are left out: push \
+                 them with `coracle images push`",
+                MAX_LAYER_BYTES >> 30,
+                MAX_DESCRIPTION_BYTES >> 20,
+                shortlist(&usage.dropped.iter().collect::<Vec<_>>())
+            )
+        };
+        usages.iter().map(explain).collect()
+    }
+
+    fn gaps(&self, demand: &Demand, reports: &Reports) -> Vec<String> {
+        let mut gaps = Vec::new();
+        for (node, report) in reports {
+            match report {
+                Ok(report) => gaps.extend(report.failures.values().next().map(|cause| {
+                    let names = shortlist(&report.failures.keys().collect::<Vec<_>>());
+                    format!("node {node} did not provide the images {names}: {cause}")
+                })),
+                Err(cause) => {
+                    let used = demand.names.iter().filter(|(_, nodes)| nodes.contains_key(node)).map(|(name, _)| name);
+                    let is_known =
+                        |name: &String| self.pulled.contains(name) || self.named(name).any(|copy| copy.node == *node);
+                    let unknown: Vec<&String> = used.filter(|name| !is_known(name)).collect();
+                    if !unknown.is_empty() {
+                        let names = shortlist(&unknown);
+                        gaps.push(format!("node {node} did not provide {names}, which it may have imported: {cause}"));
+                    }
+                }
+            }
+        }
+        if let Some(restic) = &demand.restic
+            && self.named(restic).next().is_some()
+            && !self.named(restic).any(|copy| copy.is_server)
+        {
+            gaps.push(format!("no server has the image {restic}, which a recovery needs: import it on a server"));
+        }
+        gaps
+    }
+
+    pub fn named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a NodeCopy> {
+        self.copies.iter().filter(move |copy| copy.image.has_name(name))
+    }
+
+    /// Decides by the table above.
+    pub fn offer(&self, request: &ImageRequest, now: &Circumstances<'_>) -> Option<Offer> {
+        let name = &request.name;
+        let mut copies: Vec<&NodeCopy> = self.named(name).collect();
+        copies.retain(|copy| copy.store.architecture == request.store.architecture);
+        let offer = |copy: &NodeCopy, is_last_resort| Some(Offer { image: copy.image.clone(), is_last_resort });
+        let is_lost = |copy: &NodeCopy| copy.incarnation != now.incarnation && !now.connected.contains(&copy.node);
+        // If the store is the same, the administrator has removed the image.
+        let own = copies.iter().copied().find(|copy| copy.node == now.node && copy.store != request.store);
+        let servers = || copies.iter().copied().filter(|copy| copy.is_server);
+        if now.is_restic
+            && let Some(server) = servers().next()
+            && servers().all(|other| other.image.id == server.image.id)
+        {
+            return offer(server, own.is_none() && !is_lost(server));
+        }
+        if let Some(own) = own {
+            return offer(servers().find(|server| server.image.id == own.image.id).unwrap_or(own), false);
+        }
+        let user = (name.clone(), request.namespace.clone());
+        let lost =
+            copies.iter().copied().find(|copy| is_lost(copy) && (copy.is_server || copy.users.contains(&user)))?;
+        if now.is_restic || !now.has_pod {
+            return None;
+        }
+        if let Some(server) = servers().next() {
+            let do_all_agree = copies.iter().all(|copy| copy.image.id == server.image.id);
+            return if do_all_agree { offer(server, false) } else { None };
+        }
+        let SavedImage { config, layers, .. } = lost.image.clone();
+        let do_all_agree = copies.iter().all(|copy| copy.image.config == config && copy.image.layers == layers);
+        if !do_all_agree || self.pulled.contains(name) || name.contains('@') || is_digest(name) {
+            return None;
+        }
+        // Its ID and its other names could be those of any other image.
+        let image = SavedImage { id: String::new(), names: BTreeSet::from([name.clone()]), config, layers };
+        Some(Offer { image: SavedImage { id: digest_of(&encoded(&image)), ..image }, is_last_resort: true })
+    }
+}
+
+impl NodeCopy {
+    /// Whether the copy of an earlier point stays. A blank machine lacks an image until its first pod needs it.
+    fn is_still_needed(&self, demand: &Demand, reports: &Reports) -> bool {
+        let mut names = self.image.names.iter().chain([&self.image.id]).filter(|name| demand.names.contains_key(*name));
+        names.any(|name| match reports.get(&self.node) {
+            Some(Ok(report)) if report.has(name) => false,
+            Some(Ok(report)) => {
+                report.inventory.store != self.store || report.failures.contains_key(name) || demand.is_restic(name)
+            }
+            Some(Err(_)) => true,
+            // The node was deleted. An agent's copy cannot replace that of a server.
+            None => !reports.values().flatten().any(|other| other.has(name) && (other.is_server || !self.is_server)),
+        })
+    }
+}
+
+pub(super) fn encoded(image: &SavedImage) -> Vec<u8> {
+    serde_json::to_vec(image).unwrap_or_default()
+}
+
+fn shortlist(names: &[&String]) -> String {
+    let shown: Vec<String> = names.iter().take(MAX_NAMED).map(|name| format!("{name:?}")).collect();
+    let rest = if names.len() > MAX_NAMED { format!(" and {} more", names.len() - MAX_NAMED) } else { String::new() };
+    shown.join(", ") + &rest
+}
+
+#[cfg(test)]
+#[path = "catalog_tests.rs"]
+mod tests;
