@@ -6,6 +6,7 @@
 # In an unpacked air-gap bundle, or in a checkout, where the binary is built if it is missing or outdated:
 #   sudo ./install.sh                 install and start a server
 #   sudo ./install.sh --quickstart    also deploy an example (examples/web.yaml), with an Ingress on port 80
+#   sudo ./install.sh recover DEST    bring back a lost cluster from its backups (see `coracle recover --help`)
 # To join a cluster, also set CORACLE_URL=https://SERVER:6443 and CORACLE_TOKEN. End with `sh -s - server` to join as a server.
 #
 # The first argument may be `server` or `agent` (default: server, or agent if CORACLE_URL is set). Arguments that are not listed here
@@ -383,7 +384,7 @@ hand_over() { # arguments
 	export INSTALL_CORACLE_VERSION INSTALL_CORACLE_BIN_DIR="$BIN_DIR"
 	unset INSTALL_CORACLE_URL INSTALL_CORACLE_PUBLIC_KEY
 	# When the script is piped, it is on standard input.
-	"$CANDIDATE" install "$@" </dev/null
+	if [ "${1:-}" != recover ]; then "$CANDIDATE" install "$@" </dev/null; elif [ -f "$0" ]; then "$CANDIDATE" "$@"; else "$CANDIDATE" "$@" </dev/null; fi
 }
 
 main() {

@@ -53,12 +53,16 @@ pub enum Command {
     Node(super::machines::NodeCommandArgs),
     /// Create, list, delete and rotate join tokens
     Token(super::token::TokenArgs),
+    /// Back up the whole cluster now, with its volumes, images and settings, or check the last backup
+    Backup(super::backup::BackupArgs),
     /// Save, list, prune, delete and restore snapshots of the cluster's state, locally and in S3
     #[command(alias = "etcd-snapshot")]
     Snapshot(super::snapshot::SnapshotArgs),
     /// List, back up, restore and move local-path volumes
     #[command(alias = "volumes")]
     Volume(super::volume::VolumeArgs),
+    /// Bring a lost cluster back on this new machine, from its backups and their passphrase
+    Recover(Box<super::recover::RecoverArgs>),
     /// Upgrade every machine of the cluster to another release, or roll back
     Upgrade(super::upgrade::UpgradeArgs),
     /// Move a running k3s cluster to Coracle in place, or back

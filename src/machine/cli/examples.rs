@@ -52,10 +52,15 @@ node remove pi@192.0.2.7
 node revoke edge-7
 token create --ttl 1h --print-join-command --install
 token rotate
+backup
+backup --check
 snapshot save --name before-change
 snapshot ls
 snapshot verify FILE --cluster-key cluster.key
 snapshot restore s3://backups/shop/
+recover /mnt/nas/backups
+recover s3://backups/shop --s3-endpoint s3.example.com --passphrase-file passphrase
+recover /mnt/nas/backups --lost node-3
 volume ls
 volume ls shop/data
 volume backup shop/data

@@ -10,7 +10,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 7] = [
     ("Use the cluster", &["kubectl", "kubeconfig", "dashboard", "images"]),
     ("Find problems", &["status", "deleted-pods", "ready", "check-config", "show-config", "report", "alert"]),
     ("Add and remove machines", &["token", "member", "node", "stop-pods", "reset-identity"]),
-    ("Back up and restore", &["snapshot", "volume"]),
+    ("Back up and restore", &["backup", "recover", "snapshot", "volume"]),
     ("Maintain the cluster", &["upgrade", "migrate", "certificate", "secrets-encrypt", "clock"]),
     ("Other", &["version", "completion", "help"]),
 ];

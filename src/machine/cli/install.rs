@@ -247,6 +247,16 @@ impl Plan {
     }
 }
 
+/// Whether a run would be refused, because a package or an image provides the binary and its service.
+pub(super) fn is_packaged() -> bool {
+    Options::read(&Schema::load(), &[]).is_ok_and(|options| binary::refuse_package(&options).is_err())
+}
+
+/// Whether a run starts the service, as opposed to only installing it.
+pub(super) fn starts() -> bool {
+    Options::read(&Schema::load(), &[]).is_ok_and(|options| options.starts())
+}
+
 fn has_content(path: &Path) -> bool {
     path.metadata().is_ok_and(|file| file.len() > 0)
 }

@@ -24,7 +24,7 @@
 //! | `invocation` | the arguments and the environment of its process or service |
 //! | [`client`] | the way to the running server of an instance |
 //! | [`terminal`] | escapes what is printed and logged |
-//! | [`status`], [`member`], [`token`], [`snapshot`], [`volume`], [`certificate`], [`clock`] | the commands of these names |
+//! | [`status`], [`member`], [`token`], [`backup`], [`snapshot`], [`volume`], [`certificate`], [`clock`] | the commands of these names |
 //! | [`machines`] | `coracle node add` and `coracle node remove` |
 //! | [`revoke`] | `coracle node revoke` |
 //! | [`rotate_ca`] | `coracle certificate rotate-ca` |
@@ -42,6 +42,7 @@
 //! | [`reset_identity`] | `coracle reset-identity` |
 //! | [`migrate`] | `coracle migrate` |
 //! | [`install`] | `coracle install` |
+//! | [`recover`] | `coracle recover` |
 //! | [`uninstall`] | `coracle uninstall` |
 //! | [`upgrade`] | `coracle upgrade` |
 //! | [`version`] | `coracle version` |
@@ -49,6 +50,7 @@
 pub mod agent_status;
 pub mod alert;
 pub mod args;
+pub mod backup;
 pub mod certificate;
 pub mod check_config;
 pub mod choice;
@@ -77,6 +79,7 @@ mod member_recovery;
 pub mod migrate;
 mod other_instances;
 pub mod ready;
+pub mod recover;
 pub mod report;
 pub mod reset_identity;
 mod restart_check;
@@ -175,6 +178,7 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::StopPods(args) => return stop_pods::run(&args),
         Command::ResetIdentity(args) => return reset_identity::run(&args),
         Command::Install(args) => return install::run(&args),
+        Command::Recover(args) => return recover::run(*args),
         Command::Uninstall(args) => return uninstall::run(args),
         Command::Kubectl(args) => return kubectl::run(args),
         Command::Kubeconfig(args) => return credentials::run(args),
@@ -189,6 +193,7 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::Member(args) => return member::run(args),
         Command::Node(args) => return machines::run(args),
         Command::Token(args) => return token::run(args),
+        Command::Backup(args) => return backup::run(&args),
         Command::Snapshot(args) => return snapshot::run(args),
         Command::Volume(args) => return volume::run(args),
         Command::Certificate(args) => return certificate::run(args),
@@ -213,6 +218,7 @@ fn required_instance(command: &Command) -> Option<&client::Instance> {
         Command::Member(args) => Some(&args.instance),
         Command::Node(args) => Some(&args.instance),
         Command::Token(args) => Some(&args.instance),
+        Command::Backup(args) => Some(&args.instance),
         Command::Volume(args) => Some(&args.instance),
         Command::Snapshot(args) if !matches!(args.command, snapshot::SnapshotCommand::Verify(_)) => {
             Some(&args.instance)

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
-use std::io::{IsTerminal, Write as _};
+use std::io::{IsTerminal, Read as _, Write as _};
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use coracle_apimachinery::printable::{self, is_unsafe};
+use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, tcgetattr, tcsetattr};
 use serde::Serialize;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
@@ -82,6 +83,31 @@ pub fn print_error(message: impl Display) {
 /// Whether a person reads the output and can respond.
 pub fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
+}
+
+/// Reads a line from the terminal without showing it.
+///
+/// # Errors
+/// There is no terminal, or the input has ended.
+pub fn read_hidden(prompt: &str) -> anyhow::Result<String> {
+    let saved = tcgetattr(std::io::stdin())?;
+    let mut hidden = saved.clone();
+    // Ctrl-C ends the line instead of the process, which has to turn the echo on again.
+    hidden.control_chars[SpecialCharacterIndices::VEOL as usize] =
+        saved.control_chars[SpecialCharacterIndices::VINTR as usize];
+    hidden.local_flags.remove(LocalFlags::ECHO | LocalFlags::ISIG);
+    hidden.local_flags.insert(LocalFlags::ECHONL);
+    tcsetattr(std::io::stdin(), SetArg::TCSAFLUSH, &hidden)?;
+    eprint!("{prompt}");
+    let mut buffer = [0; 4096];
+    let length = std::io::stdin().read(&mut buffer);
+    tcsetattr(std::io::stdin(), SetArg::TCSANOW, &saved)?;
+    let line = String::from_utf8_lossy(&buffer[..length?]).into_owned();
+    if !line.ends_with('\n') {
+        nix::sys::signal::raise(nix::sys::signal::Signal::SIGINT)?;
+        bail!("nothing was entered");
+    }
+    Ok(line)
 }
 
 /// Requires `--yes` or a response on a terminal, for a step that cannot be undone. The `consequence` may end with [`lines`].

@@ -2,13 +2,15 @@
 //! permanent ones.
 
 use std::io::{IsTerminal, Write};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context, anyhow, bail};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use clap::{Args, Subcommand};
 use coracle_apimachinery::release::stamp;
+use coracle_auth::expiring_secret;
 use coracle_common::join::{Login, Token};
 use coracle_server::address::JoinUrls;
 use coracle_server::admin::endpoints;
@@ -195,6 +197,16 @@ pub(super) fn create(
     let _: Value = client.call(Method::POST, SECRETS, &object)?;
     let token = Token { ca_hash: client.ca_hash(), login: Login::Bootstrap(format!("{id}.{secret}")) };
     Ok(token.to_text())
+}
+
+/// A token that admits servers for a limited time. It is stored nowhere.
+pub(super) fn expiring_for_servers(client: &Client, data_dir: &Path, lifetime: Duration) -> anyhow::Result<String> {
+    let text = std::fs::read_to_string(data_dir.join("server/token")).context("read the server token")?;
+    let permanent = Token::parse(&text)?;
+    let Login::User(user, secret) = &permanent.login else { bail!("DATA/server/token holds no server token") };
+    let expiry = client.time()?.checked_add(lifetime).context("--timeout")?;
+    let login = Login::User(user.clone(), expiring_secret::derive(secret, expiry));
+    Ok(Token { ca_hash: permanent.ca_hash, login }.to_text())
 }
 
 fn secret_object(

@@ -1,6 +1,7 @@
 //! The configuration file and its drop-ins: YAML mappings whose keys are the flag names. Drop-ins (`FILE.d/*.yaml`, in order of their
 //! names) replace the value of a key, or add to it with `key+`.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::redact::mark_key;
@@ -64,6 +65,21 @@ pub fn read(server: &clap::Command, path: &Path, is_named: bool, syntax: Syntax)
         files.slips.extend(slips.map(|slip| (path.clone(), slip)));
     }
     Ok(files)
+}
+
+/// The lines of a file that sets these flags.
+///
+/// # Errors
+/// A value has no form in JSON.
+pub fn text_of(flags: &BTreeMap<String, Vec<String>>) -> serde_json::Result<String> {
+    let line = |(name, values): (&String, &Vec<String>)| {
+        let value = match values.as_slice() {
+            [only] => serde_json::to_string(only)?,
+            all => serde_json::to_string(all)?,
+        };
+        Ok(format!("{name}: {value}\n"))
+    };
+    flags.iter().map(line).collect()
 }
 
 /// The files of a folder with one of these endings, in order of their names.

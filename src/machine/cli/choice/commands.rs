@@ -19,7 +19,7 @@ const READS: [&str; 11] = [
     "volume deleted",
     "volume ls",
 ];
-const ADDS: [&str; 5] = ["alert heartbeat", "alert test", "kubeconfig", "snapshot save", "volume backup"];
+const ADDS: [&str; 6] = ["alert heartbeat", "alert test", "backup", "kubeconfig", "snapshot save", "volume backup"];
 
 /// Makes the choice for such a command. Those that take a kubeconfig call [`choose`] themselves.
 ///
@@ -45,6 +45,7 @@ fn effect(Parsed { command, name, lookup }: &Parsed) -> Option<Effect> {
         _ if READS.contains(&name.as_str()) => Some(Effect::Read),
         _ if ADDS.contains(&name.as_str()) => Some(Effect::Add),
         Command::Alert(_)
+        | Command::Backup(_)
         | Command::Certificate(_)
         | Command::Images(_)
         | Command::Kubeconfig(_)
@@ -67,6 +68,7 @@ fn effect(Parsed { command, name, lookup }: &Parsed) -> Option<Effect> {
         | Command::Kubectl(_)
         | Command::Migrate(_)
         | Command::Ready(_)
+        | Command::Recover(_)
         | Command::Report(_)
         | Command::Server(_)
         | Command::ShowConfig(_)

@@ -120,7 +120,7 @@ pub fn is_same(offered: &Path, installed: &Path) -> Result<bool, FileError> {
 }
 
 /// A second installation would hide the package's binary and services, and its updates would no longer take effect.
-fn refuse_package(options: &Options) -> Result<(), InstallError> {
+pub fn refuse_package(options: &Options) -> Result<(), InstallError> {
     let Ok(format) = fs::read_to_string(PACKAGE_MARKER) else { return Ok(()) };
     let is_elsewhere = |directory: PathBuf| directory.canonicalize().ok() != fs::canonicalize("/usr/bin").ok();
     if options.path("INSTALL_CORACLE_BIN_DIR").is_some_and(is_elsewhere) {

@@ -7,8 +7,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::CommandFactory;
 use coracle_apimachinery::error_chain::explain;
-use coracle_auth::expiring_secret;
-use coracle_common::join::{Login, Token};
 use coracle_server::admin::endpoints;
 
 use super::binaries::Binaries;
@@ -175,12 +173,7 @@ impl<'a> Addition<'a> {
             let description = format!("coracle node add {}", connection.host);
             return token::create(&self.client, lifetime, &description, &["authentication".to_owned()], &[]);
         }
-        let text = std::fs::read_to_string(self.data_dir.join("server/token")).context("read the server token")?;
-        let permanent = Token::parse(&text)?;
-        let Login::User(user, secret) = &permanent.login else { bail!("DATA/server/token holds no server token") };
-        let expiry = self.client.time()?.checked_add(lifetime).context("--timeout")?;
-        let login = Login::User(user.clone(), expiring_secret::derive(secret, expiry));
-        let token = Token { ca_hash: permanent.ca_hash, login }.to_text();
+        let token = token::expiring_for_servers(&self.client, self.data_dir, lifetime)?;
         let request = Request::TryToken { address: address.to_owned(), token: token.clone() };
         if let Some(refusal) = connection.call::<Option<String>>(&request)? {
             bail!(

@@ -7,11 +7,11 @@ use anyhow::{Context, ensure};
 use clap::{ArgAction, Args};
 use serde::{Deserialize, Serialize};
 
-use crate::configuration::Configuration;
 use crate::configuration::flags::cluster::ClusterArgs;
 use crate::configuration::flags::node::NodeArgs;
 use crate::configuration::flags::server::ServerArgs;
 use crate::configuration::sources::find_flag;
+use crate::configuration::{Configuration, file};
 
 /// Prefixes of the server flags that describe one machine, act only once, or are translated into other flags.
 const NOT_SHARED: &str = "advertise-address agent-token bind-address cluster-reset controller-manager-bind-address disable-agent \
@@ -72,14 +72,8 @@ impl SharedSettings {
 
     /// Writes the configuration file `main`, or a new drop-in if that exists. Returns the path.
     pub fn save(&self, main: &Path) -> anyhow::Result<PathBuf> {
-        let mut text = String::from("# `coracle node add` copied these settings from another server.\n");
-        for (name, values) in &self.0 {
-            let value = match values.as_slice() {
-                [only] => serde_json::to_string(only)?,
-                all => serde_json::to_string(all)?,
-            };
-            text.push_str(&format!("{name}: {value}\n"));
-        }
+        let text =
+            format!("# `coracle node add` copied these settings from another server.\n{}", file::text_of(&self.0)?);
         let mut path = main.to_owned();
         let mut number = 0;
         while path.exists() {

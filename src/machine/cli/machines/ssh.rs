@@ -7,7 +7,6 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, anyhow, bail, ensure};
-use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, tcgetattr, tcsetattr};
 use serde::de::DeserializeOwned;
 
 use super::binaries::Binaries;
@@ -220,31 +219,10 @@ fn password(host: &str, args: &ConnectionArgs, is_retry: bool) -> anyhow::Result
         // Further attempts could lock the account.
         Some(path) if is_retry => bail!("sudo refused the password in {}", path.display()),
         Some(path) => coracle_schema::text::read(path).context("--sudo-password-file")?,
-        None if terminal::is_interactive() => read_hidden(&format!("{host}: password for sudo: "))?,
+        None if terminal::is_interactive() => terminal::read_hidden(&format!("{host}: password for sudo: "))?,
         None => bail!("sudo needs a password: run this command on a terminal, or add --sudo-password-file FILE"),
     };
     Ok(text.lines().next().unwrap_or_default().to_owned())
-}
-
-fn read_hidden(prompt: &str) -> anyhow::Result<String> {
-    let saved = tcgetattr(io::stdin())?;
-    let mut hidden = saved.clone();
-    // Ctrl-C ends the line instead of the process, which has to turn the echo on again.
-    hidden.control_chars[SpecialCharacterIndices::VEOL as usize] =
-        saved.control_chars[SpecialCharacterIndices::VINTR as usize];
-    hidden.local_flags.remove(LocalFlags::ECHO | LocalFlags::ISIG);
-    hidden.local_flags.insert(LocalFlags::ECHONL);
-    tcsetattr(io::stdin(), SetArg::TCSAFLUSH, &hidden)?;
-    eprint!("{prompt}");
-    let mut buffer = [0; 4096];
-    let length = io::stdin().read(&mut buffer);
-    tcsetattr(io::stdin(), SetArg::TCSANOW, &saved)?;
-    let line = String::from_utf8_lossy(&buffer[..length?]).into_owned();
-    if !line.ends_with('\n') {
-        nix::sys::signal::raise(nix::sys::signal::Signal::SIGINT)?;
-        bail!("no password was entered");
-    }
-    Ok(line)
 }
 
 #[cfg(test)]

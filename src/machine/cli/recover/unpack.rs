@@ -1,0 +1,195 @@
+//! Opens a recovery point, and gives the machine all that its server needs for the first start.
+
+use std::net::UdpSocket;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use coracle_backup::offsite::destination::Destination;
+use coracle_backup::offsite::index::{Kind, ServerSettings};
+use coracle_backup::offsite::options::{Options, PASSPHRASE};
+use coracle_backup::offsite::point::Point;
+use coracle_backup::offsite::source::Fetched;
+use coracle_migrate::switch::files;
+use coracle_node::lock::DataDirLock;
+use coracle_server::reset::{self, RestoreOptions};
+
+use super::RecoverArgs;
+use super::journal::Journal;
+use super::settings::{self, Adapted, Circumstances};
+use crate::cli::client::{Instance, print_line};
+use crate::cli::instance::Lookup;
+use crate::cli::{runtime, s3, terminal};
+use crate::configuration::file::{self, Syntax};
+use crate::configuration::{self, CONFIG, Role, is_member, process_environment};
+
+/// The first line of the configuration that this command writes, by which a repeated one recognizes it.
+const HEADING: &str = "# `coracle recover` took these settings from a backup.\n";
+/// Below the data directory.
+const PASSPHRASE_FILE: &str = "server/backup-passphrase";
+const AUDIT_FOLDER: &str = "server/logs";
+/// How long the first volumes wait for surviving nodes, to which they may have moved after the backup. It gives up no node.
+const VOLUME_WAIT: Duration = Duration::from_secs(30);
+
+/// Nothing stays on the machine unless the secret opens the point.
+pub(super) fn run(args: &RecoverArgs, unfinished: Option<Journal>) -> anyhow::Result<Journal> {
+    let data_dir = &args.instance.data_dir;
+    let options = args.s3.absolute_options()?;
+    // The configuration file that the command names may be the one that it is to write.
+    let config = args.instance.config.clone().map(|file| if file.exists() { file } else { "/dev/null".into() });
+    let instance = Instance { config, ..args.instance.clone() };
+    let offsite = s3::without_server(&instance, options.clone())?.with_secret(secret(&instance, &options)?);
+    let source = unfinished.map_or_else(|| args.destination.clone(), |journal| journal.origin);
+    let staging = data_dir.join("server/staging");
+    let new_folders = Vec::from_iter(staging.ancestors().take_while(|folder| !folder.exists()));
+    print_line(format_args!("Opening {source}"));
+    runtime()?.block_on(Box::pin(async {
+        let opened = Box::pin(async {
+            let fetched = offsite.fetch(&source, data_dir).await?;
+            anyhow::Ok((fetched.point(data_dir).await?, fetched))
+        });
+        let opened = opened.await.and_then(|(point, fetched)| {
+            ensure!(
+                fetched.cluster_key.is_some(),
+                "{source} is not sealed: use `coracle snapshot restore --cluster-key`"
+            );
+            Ok((point, fetched))
+        });
+        let (point, fetched) = opened.context("nothing was changed").inspect_err(|_| {
+            new_folders.iter().for_each(|folder| drop(std::fs::remove_dir(folder)));
+        })?;
+        let _lock = DataDirLock::take(data_dir)?;
+        // Another command may have been faster.
+        let journal = Journal::resume(args)?;
+        ensure!(journal.is_none_or(|journal| !journal.is_unpacked), "another recovery is running; repeat this command");
+        Box::pin(unpack(args, &options, point.as_ref(), fetched)).await
+    }))
+}
+
+fn secret(instance: &Instance, options: &Options) -> anyhow::Result<String> {
+    let configured = Lookup::of(instance).text("snapshot-passphrase-file")?.map(PathBuf::from);
+    let read = |file: &Path| coracle_schema::text::read(file).context("read the passphrase");
+    let text = match (&options.passphrase_file, options.environment.get(PASSPHRASE), configured) {
+        (Some(file), ..) => read(file)?,
+        (None, Some(text), _) => text.clone(),
+        (None, None, Some(file)) if file.exists() => read(&file)?,
+        _ if terminal::is_interactive() => terminal::read_hidden("Passphrase, or server token if there was none: ")?,
+        _ => bail!(
+            "the passphrase, or the server token if there was none, is required: pass --passphrase-file FILE, or set {PASSPHRASE}"
+        ),
+    };
+    ensure!(!text.trim().is_empty(), "the passphrase is empty");
+    Ok(text.trim().to_owned())
+}
+
+async fn unpack(args: &RecoverArgs, s3: &Options, point: Option<&Point>, fetched: Fetched) -> anyhow::Result<Journal> {
+    let data_dir = &args.instance.data_dir;
+    let mut journal = Journal {
+        destination: args.destination.clone(),
+        origin: fetched.origin.clone(),
+        is_further_server: args.join.is_some(),
+        // A device such as /dev/null turns the configuration off, and cannot hold the settings.
+        config: match &args.instance.config {
+            Some(file) if file.exists() && !file.is_file() => Some(data_dir.join("config.yaml")),
+            other => other.clone(),
+        },
+        ..Journal::default()
+    };
+    journal.save(data_dir)?;
+    let settings = adapt_settings(args, s3, point, &fetched)?;
+    match point {
+        Some(point) => {
+            print_line(format_args!("Unpacking {}, which was taken at {:.0}", fetched.origin, point.index.created));
+            journal.omitted = unpack_files(args, point, &settings).await;
+        }
+        None => journal.omitted.push(format!("{} has no settings, manifests or images", fetched.origin)),
+    }
+    save_settings(journal.config.as_deref().unwrap_or(CONFIG.as_ref()), settings)?;
+    if args.join.is_none() {
+        let options = RestoreOptions { volume_wait: Some(VOLUME_WAIT), ..RestoreOptions::default() };
+        let report = Box::pin(reset::restore_fetched(data_dir, fetched, options)).await?;
+        // Another server may have restored the same snapshot, and this one must not create a cluster instead.
+        ensure!(is_member(data_dir), "{report}");
+        report.lines().for_each(print_line);
+    }
+    journal.is_unpacked = true;
+    journal.save(data_dir)?;
+    Ok(journal)
+}
+
+/// Also saves the passphrase, whose file may be on a stick or a pipe.
+fn adapt_settings(
+    args: &RecoverArgs,
+    s3: &Options,
+    point: Option<&Point>,
+    fetched: &Fetched,
+) -> anyhow::Result<Adapted> {
+    let data_dir = &args.instance.data_dir;
+    let folder = fetched.origin.rsplit_once('/').and_then(|(folder, _)| Destination::parse(folder).ok());
+    let now = Circumstances {
+        data_dir,
+        destination: folder.filter(|folder| point.is_some() || matches!(folder, Destination::S3 { .. })),
+        s3,
+        has_address: &|address| UdpSocket::bind((address, 0)).is_ok(),
+    };
+    let none = ServerSettings::default();
+    let mut adapted = settings::adapt(point.map_or(&none, |point| &point.index.settings), &now);
+    // The short form of a token looks like a passphrase.
+    let has_passphrase = point.is_none_or(|point| settings::has_passphrase(&point.index.settings));
+    if let Some(secret) = fetched.secret.as_ref().filter(|secret| has_passphrase && !secret.is_token) {
+        let file = data_dir.join(PASSPHRASE_FILE);
+        files::write(&file, format!("{}\n", secret.text).as_bytes(), 0o600)?;
+        adapted.give("snapshot-passphrase-file", file.display());
+    }
+    // Pods and local volumes are bound to the name. Of several servers, any may still be running.
+    let is_named =
+        configuration::intended_value(Role::Server, &args.flags, &process_environment, "node-name").is_some();
+    if let [only] = coracle_raft::snapshot_head(&fetched.file)?.members.as_slice()
+        && args.join.is_none()
+    {
+        adapted.dropped.retain(|name| name != "node-name");
+        adapted.kept.insert("node-name".to_owned(), vec![only.name.clone()]);
+        if !is_named {
+            print_line(format_args!("This machine replaces the server {}, and takes its name.", only.name));
+        }
+    }
+    Ok(adapted)
+}
+
+/// Returns what is missing. A damaged file must not keep the rest of the cluster from coming back.
+async fn unpack_files(args: &RecoverArgs, point: &Point, settings: &Adapted) -> Vec<String> {
+    let data_dir = &args.instance.data_dir;
+    let mut omitted = point.index.omitted.clone();
+    for file in point.index.files.iter().filter(|file| file.kind == Kind::Setting) {
+        let place = settings::place_of(&point.index.settings, file.name.as_ref(), data_dir);
+        if let Some(place) = place.filter(|place| !files::exists(place))
+            && let Err(error) = point.save(file, &place).await
+        {
+            omitted.push(format!("{}: {error:#}", place.display()));
+        }
+    }
+    omitted.extend(point.unpack(Kind::Manifest, data_dir).await.failures);
+    if args.join.is_none() {
+        let log = settings.kept.get("audit-log-path").and_then(|values| values.last()).map(Path::new);
+        let folder = log.filter(|log| log.is_absolute()).and_then(Path::parent);
+        let folder = folder.map_or_else(|| data_dir.join(AUDIT_FOLDER), Path::to_owned);
+        omitted.extend(point.unpack(Kind::Audit, &folder).await.failures);
+    }
+    omitted
+}
+
+/// Writes the configuration file, or a drop-in if the user has written that file.
+fn save_settings(main: &Path, Adapted { mut kept, given, dropped }: Adapted) -> anyhow::Result<()> {
+    let is_free = files::read(main)?.is_none_or(|text| text.starts_with(HEADING.as_bytes()));
+    let path = if is_free { main.to_owned() } else { format!("{}.d/recover.yaml", main.display()).into() };
+    files::remove(&path)?;
+    let own = configuration::read_file(main, false, Syntax::Strict)?.settings;
+    kept.retain(|name, _| !own.contains_key(name));
+    kept.extend(given);
+    files::write(&path, format!("{HEADING}{}", file::text_of(&kept)?).as_bytes(), 0o600)?;
+    print_line(format_args!("The settings are in {}.", path.display()));
+    if !dropped.is_empty() {
+        print_line(format_args!("These described the old machine, and are left out: {}", dropped.join(", ")));
+    }
+    Ok(())
+}
