@@ -52,9 +52,12 @@ pub struct StatusView {
     /// The replacement of the cluster's keys, while one is under way.
     #[serde(default)]
     pub rotation: Option<RotationView>,
-    /// The copies in S3, for each reachable server that uploads.
+    /// The recovery points, for each reachable server that uploads.
     #[serde(default)]
     pub offsite: Vec<coracle_common::status::snapshots::OffsiteView>,
+    /// To when the cluster can be restored, if a reachable server has a destination.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<coracle_common::status::snapshots::BackupView>,
     /// The latest upgrade, while it is under way or has left something to do.
     #[serde(default)]
     pub upgrade: Option<PlanView>,

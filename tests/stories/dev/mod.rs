@@ -57,7 +57,9 @@ fn an_offline_cluster_serves_an_application_and_changes_nothing_of_its_machine()
     machine.run(APPLICATION);
     assert!(machine.eventually(FETCH).starts_with("Hello from web-"));
     assert_eq!(machine.run("stat -c '%u %a' home/.kube/config"), "4321 600");
-    assert!(machine.run("coracle dev exec dev-server-1 -- coracle status").starts_with("Nothing is wrong."));
+    let status = machine.run("coracle dev exec dev-server-1 -- coracle status");
+    assert!(status.starts_with("Nothing is wrong."), "{status}");
+    assert!(!status.contains("backup"), "the volume of a throw-away cluster needs none: {status}");
     assert_eq!(machine.run("coracle dev exec server-1 sh -c 'exit 7' || echo $?"), "7");
     assert_eq!(machine.run("coracle dev exec server-1 cat /mnt/shared/file"), "from the host");
     machine.assert_fails("coracle dev exec server-1 touch /mnt/shared/file", "Read-only");

@@ -13,7 +13,7 @@ use coracle_server::admin::endpoints;
 use super::verdict::Verdict;
 use super::{Detail, StatusArgs, basis, overview, paths};
 use crate::cli::client::{Client, Instance, Output, age, print_line, print_table, require_access};
-use crate::cli::{rotate_ca, stopped, terminal};
+use crate::cli::{backup, rotate_ca, stopped, terminal};
 
 /// For the server on this machine.
 pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
@@ -103,13 +103,8 @@ fn print_summary(status: &StatusView) {
             print_line(format_args!("         {server} cannot announce it: {reason}"));
         }
     }
-    let copies = status.offsite.iter().filter_map(|view| Some((view.age_seconds?, view.last_good.as_ref()?)));
-    match copies.min_by_key(|(seconds, _)| *seconds) {
-        Some((seconds, copy)) => {
-            print_line(format_args!("Backup   last off-site copy: {} old ({})", age(seconds), copy.path.display()));
-        }
-        None if !status.offsite.is_empty() => print_line("Backup   no off-site copy yet"),
-        None => {}
+    if let Some(view) = &status.backup {
+        print_line(backup::status_line(view, jiff::Timestamp::now()));
     }
     if let Some(upgrade) = &status.upgrade {
         print_line(format_args!("Upgrade  {}", upgrade.summary()));

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use coracle_common::dns::resolv_conf::{DEFAULT_FILE, ResolvConf};
 use coracle_common::files;
+use coracle_common::status::snapshots::THROW_AWAY_MARKER;
 
 use crate::DevError;
 use crate::error::Step;
@@ -35,6 +36,7 @@ impl Files {
             ("/etc/hostname", 0o644, format!("{}\n", node.name).into_bytes()),
             ("/etc/hosts", 0o644, [hosts.into_bytes(), of_host].concat()),
             (DEFAULT_FILE, 0o644, resolv_conf.into_bytes()),
+            (THROW_AWAY_MARKER, 0o644, Vec::new()),
         ];
         // A node that has joined keeps its copy if the first server has lost its data.
         let token = if node.role == Role::Server { "server/token" } else { "server/agent-token" };

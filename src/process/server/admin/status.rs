@@ -15,7 +15,7 @@ use coracle_status::{member_latency, paths};
 use coracle_storage::objects::Objects;
 use coracle_system_controllers::manifests;
 
-use super::{Admin, certificates, checks, disk_usage};
+use super::{Admin, certificates, checks, coverage, disk_usage};
 use crate::api_address;
 
 /// Checks everything, including what is too costly to repeat for alerts.
@@ -61,8 +61,11 @@ pub async fn collect(admin: &Admin, query: &Query) -> StatusView {
     all.extend(member_latency::findings(&cluster.node, &admin.links));
     all.extend(machine.into_iter().chain(probed));
     all.extend([nodes, services, applications].into_iter().flatten());
+    let (backup, lacks_destination) = coverage::for_status(admin, &offsite).await;
+    all.extend(lacks_destination);
     let (problems, advice) = all.into_iter().partition(Finding::is_problem);
     StatusView {
+        backup,
         upgrade,
         offsite,
         rotation,

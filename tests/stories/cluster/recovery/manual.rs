@@ -164,8 +164,11 @@ fn a_backup_is_verified_drilled_and_restored_on_a_new_machine() {
         ("AWS_ACCESS_KEY_ID=...", &format!("AWS_ACCESS_KEY_ID={}", setting("access-key"))),
         ("AWS_SECRET_ACCESS_KEY=...", &format!("AWS_SECRET_ACCESS_KEY={}", setting("secret-key"))),
     ];
-    let sources = blocks("recovery.md", "Restore on a new machine");
-    follow(&mut cluster, new, &format!("{}coracle uninstall", sources[1]), &values);
+    let without_settings = "export AWS_ACCESS_KEY_ID=... AWS_SECRET_ACCESS_KEY=...
+        coracle snapshot restore s3://backups/shop/ --s3-endpoint HOST --passphrase-file passphrase
+        coracle snapshot restore NAME.sealed --passphrase-file passphrase
+        coracle uninstall";
+    follow(&mut cluster, new, without_settings, &values);
 
     let config: String = settings.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
     std::fs::write(cluster.hosts[new].data_dir().with_file_name("config.yaml"), config).unwrap();
@@ -183,6 +186,7 @@ fn a_backup_is_verified_drilled_and_restored_on_a_new_machine() {
     assert!(follow(&mut cluster, new, &blocks("backup.md", "Practise a restore")[0], &values).contains("secret/early"));
 
     cluster.hosts[old].kill9();
-    assert!(!follow(&mut cluster, new, &sources[0], &values).contains("drill"));
+    let from_file = &blocks("recovery.md", "Restore from a local snapshot")[0];
+    assert!(!follow(&mut cluster, new, from_file, &values).contains("drill"));
     agree(&cluster, &[new], &["early"]);
 }

@@ -1,0 +1,139 @@
+//! `coracle backup`: backs up everything now, or checks the last backup.
+
+use std::process::ExitCode;
+
+use anyhow::ensure;
+use clap::Args;
+use coracle_backup::offsite::Uploaded;
+use coracle_backup::offsite::index::Kind;
+use coracle_backup::offsite::options::Options;
+use coracle_common::status::snapshots::BackupView;
+use coracle_server::admin::backup_check::Proof;
+use coracle_server::admin::coverage::Report;
+use coracle_server::admin::offsite::Operation;
+use coracle_volume_operations::record::{Maintenance, Order};
+use jiff::Timestamp;
+use serde::de::DeserializeOwned;
+
+use super::client::{Instance, age, print_line};
+use super::snapshot::{self, size};
+use super::{terminal, volume};
+
+/// `coracle backup`.
+#[derive(Debug, Args)]
+pub struct BackupArgs {
+    /// Instead, open the newest backup as a new machine would, and check the repository of the volumes
+    #[arg(long)]
+    pub check: bool,
+    /// Which instance.
+    #[command(flatten)]
+    pub instance: Instance,
+}
+
+/// Runs the command. A part that fails does not stop the other.
+pub fn run(BackupArgs { check, instance }: &BackupArgs) -> anyhow::Result<ExitCode> {
+    let Report { has_destination, volumes, .. } = request(instance, Operation::Coverage)?;
+    ensure!(has_destination, "this server has no destination for backups: set backup-to; see docs/guide/backup.md");
+    // The volumes come first, so that the objects in the point record their backups.
+    let (claims, order) = if *check {
+        (volumes.backed_up, Order::Maintain(Maintenance { must_check: true, ..Maintenance::default() }))
+    } else {
+        (volumes.wanted.len(), Order::Backup { claims: volumes.wanted, may_init: false })
+    };
+    let of_volumes = if claims > 0 { volume::perform(instance, &order) } else { Ok(()) };
+    let of_point = if *check { prove(instance) } else { take(instance) };
+    let failures: Vec<_> = [of_volumes, of_point].into_iter().filter_map(Result::err).collect();
+    for error in &failures {
+        terminal::print_error(format_args!("{error:#}"));
+    }
+    let Report { view, volumes, .. } = request(instance, Operation::Coverage)?;
+    for claim in &volumes.left_out {
+        print_line(format_args!("Lacks    {claim}"));
+    }
+    print_line(status_line(&view, Timestamp::now()));
+    Ok(if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn request<T: DeserializeOwned>(instance: &Instance, operation: Operation) -> anyhow::Result<T> {
+    snapshot::request(instance, Options::default(), operation)
+}
+
+fn take(instance: &Instance) -> anyhow::Result<()> {
+    let Uploaded { copy, omitted, totals, is_sealed_with_token, .. } = request(instance, Operation::Take)?;
+    let mut parts = vec![format!("the objects ({})", size(copy.size))];
+    for (kind, total) in totals {
+        let name = match kind {
+            Kind::Pushed => "pushed images",
+            Kind::Node => "imported images",
+            Kind::Manifest => "manifests",
+            Kind::Setting => "settings",
+            Kind::Audit => "the audit log",
+        };
+        parts.push(format!("{name} ({})", size(total.bytes)));
+    }
+    print_line(format_args!("Point    {}", copy.path.display()));
+    print_line(format_args!("Holds    {}", parts.join(", ")));
+    let token = format!("the server token in {}", instance.data_dir.join("server/token").display());
+    let secret = if is_sealed_with_token { token.as_str() } else { "the passphrase" };
+    print_line(format_args!("Needs    {secret}: keep it outside the cluster"));
+    for what in &omitted {
+        print_line(format_args!("Lacks    {what}"));
+    }
+    ensure!(omitted.is_empty(), "the recovery point is incomplete");
+    Ok(())
+}
+
+fn prove(instance: &Instance) -> anyhow::Result<()> {
+    let Proof { snapshot, files, read_bytes } = request(instance, Operation::Check)?;
+    let (objects, secrets, files) = (snapshot.objects, count(snapshot.secrets, "Secret"), count(files as u64, "file"));
+    print_line(format_args!("Point    {}", snapshot.source));
+    print_line(format_args!("Intact   {objects} objects with {secrets}, and {files} ({})", size(read_bytes)));
+    Ok(())
+}
+
+/// To when the cluster can be restored, and when that was proven.
+pub(super) fn status_line(view: &BackupView, now: Timestamp) -> String {
+    let (Some(point), Some(time)) = (&view.point, view.restorable_to) else {
+        return "Backup   no recovery point yet; `coracle backup` takes one".to_owned();
+    };
+    let ago = |time| format!("{} ago", age(now.duration_since(time).as_secs().max(0)));
+    let except = match view.claims_without_backup {
+        0 => String::new(),
+        claims => format!(", except {} without a backup", count(claims as u64, "claim")),
+    };
+    let proof = match (view.proven, &view.unproven) {
+        (Some(time), _) => format!("proven {}", ago(time)),
+        (None, Some(cause)) => format!("not proven: {}", terminal::excerpt(cause)),
+        (None, None) => "not proven yet".to_owned(),
+    };
+    let folder = point.path.parent().unwrap_or(&point.path).display();
+    format!("Backup   restorable to {time:.0} ({}) from {folder}{except}; {proof}", ago(time))
+}
+
+fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_common::status::snapshots::Snapshot;
+
+    use super::*;
+
+    #[test]
+    fn one_line_has_the_time_the_gaps_and_the_proof() {
+        let day = |number: i64| Timestamp::from_second(number * 86_400).unwrap();
+        let line = |view: &BackupView| status_line(view, day(10));
+        let mut view = BackupView::default();
+        assert!(line(&view).contains("no recovery point yet"));
+        let path = "s3://backups/shop/a.sealed".into();
+        view.point = Some(Snapshot { name: "a".into(), path, size: 1, created: String::new() });
+        view.restorable_to = Some(day(8));
+        let start = "Backup   restorable to 1970-01-09T00:00:00Z (2d ago) from s3://backups/shop";
+        assert_eq!(line(&view), format!("{start}; not proven yet"));
+        view.unproven = Some("denied".into());
+        assert_eq!(line(&view), format!("{start}; not proven: denied"));
+        let view = BackupView { proven: Some(day(5)), unproven: None, claims_without_backup: 1, ..view };
+        assert_eq!(line(&view), format!("{start}, except 1 claim without a backup; proven 5d ago"));
+    }
+}
