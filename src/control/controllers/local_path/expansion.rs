@@ -60,7 +60,10 @@ impl Provisioner {
             let patch = json!({"spec": {"capacity": {"storage": wanted}}});
             self.api.patch(&PERSISTENT_VOLUMES, &volume_object.key, "", PatchKind::Merge, &patch).await?;
         }
-        if smaller(claim.status.as_ref().and_then(|status| status.capacity.as_ref())) {
+        // A leader of the previous release shows a new size, and leaves an earlier failure in place.
+        let states = claim.status.as_ref().and_then(|status| status.allocated_resource_statuses.as_ref());
+        let has_failed = states.is_some_and(|states| states.values().any(|state| state == INFEASIBLE));
+        if has_failed || smaller(claim.status.as_ref().and_then(|status| status.capacity.as_ref())) {
             let patch = expanded(&object.decode()?, wanted);
             self.api.patch(&PERSISTENT_VOLUME_CLAIMS, &object.key, "status", PatchKind::Merge, &patch).await?;
             report(EventType::Normal, "VolumeResizeSuccessful", "Resize volume succeeded".to_owned());

@@ -9,8 +9,8 @@ use tokio::sync::OnceCell;
 
 /// A node's further volumes stay unknown.
 const NODE_VOLUMES_MAX: usize = 2048;
-/// So many fit into one request and its response. Ordinary paths have about a hundred bytes.
-const NODE_PATH_BYTES_MAX: usize = 256 << 10;
+/// Bytes of their names and paths, so that they fit into one request and its response.
+const NODE_TEXT_MAX: usize = 448 << 10;
 
 /// Reads the folders of all bound claims, and blocks. `None` if the store cannot be read.
 pub type VolumeList = Arc<dyn Fn() -> Option<Vec<NodeVolume>> + Send + Sync>;
@@ -37,8 +37,10 @@ fn by_node(all: Vec<NodeVolume>) -> HashMap<String, Vec<NodeVolume>> {
     let mut nodes: HashMap<String, (usize, Vec<NodeVolume>)> = HashMap::new();
     for volume in all {
         let (bytes, list) = nodes.entry(volume.node.clone()).or_default();
-        if list.len() < NODE_VOLUMES_MAX && *bytes + volume.path.len() <= NODE_PATH_BYTES_MAX {
-            *bytes += volume.path.len();
+        let texts = [&volume.namespace, &volume.claim, &volume.volume, &volume.node, &volume.path];
+        let length: usize = texts.iter().map(|text| text.len()).sum();
+        if list.len() < NODE_VOLUMES_MAX && *bytes + length <= NODE_TEXT_MAX {
+            *bytes += length;
             list.push(volume);
         }
     }
