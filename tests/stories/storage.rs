@@ -75,7 +75,7 @@ fn a_database_keeps_its_data_until_its_claim_is_deleted() {
         let patch = json!({"spec": {"resources": {"requests": {"storage": size}}}}).to_string();
         server.kubectl(&["patch", "pvc", "data-db-0", "-p", &patch]);
         server.kubectl(&["wait", "pvc/data-db-0", &format!("--for=jsonpath={outcome}"), "--timeout=60s"]);
-        let shown = "jsonpath={.status.capacity.storage} {.status.conditions[*].type}";
+        let shown = "jsonpath={.status.capacity.storage} {.status.conditions[?(@.reason==\"Infeasible\")].type}";
         server.kubectl(&["get", "pvc", "data-db-0", "-o", shown]).trim().to_owned()
     };
     let infeasible = "{.status.allocatedResourceStatuses.storage}=ControllerResizeInfeasible";
