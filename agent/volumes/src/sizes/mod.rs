@@ -19,9 +19,9 @@ mod tests;
 mod walk;
 
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use coracle_apimachinery::budget::Lazy;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -93,7 +93,7 @@ pub struct Storage {
 impl Sizes {
     /// A process has at most one node, and the watch of its disk runs outside that node.
     pub fn global() -> &'static Self {
-        static SIZES: LazyLock<Sizes> = LazyLock::new(Sizes::default);
+        static SIZES: Lazy<Sizes> = Lazy::new(Sizes::default);
         &SIZES
     }
 

@@ -64,9 +64,9 @@ pub(super) fn total(root: &Path, pause: &mut dyn FnMut(Duration) -> bool) -> io:
     let mut total = FilesystemUsage { used_bytes: root.symlink_metadata()?.blocks() * 512, inodes_used: 1 };
     let walked = tree::walk(root, |folder, name| {
         if began.elapsed() >= SLICE {
-            let may_continue = pause(began.elapsed());
+            let is_wanted = pause(began.elapsed());
             began = Instant::now();
-            if !may_continue {
+            if !is_wanted {
                 return Err(ErrorKind::Interrupted.into());
             }
         }
