@@ -116,6 +116,7 @@ pub fn run(args: TokenArgs) -> anyhow::Result<ExitCode> {
             print_line(format_args!("The join tokens have new secrets on every server of the cluster:"));
             print_line(format_args!("  servers and agents  {}", server.join("token").display()));
             print_line(format_args!("  agents              {}", server.join("agent-token").display()));
+            print_line("Keep the first if backups have no passphrase, and the old one for the earlier backups.");
         }
     }
     Ok(ExitCode::SUCCESS)
