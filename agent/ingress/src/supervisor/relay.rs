@@ -29,6 +29,8 @@ const FEED_RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(50), Durat
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Each change rewrites the whole file on every node, so the interval grows by one for each so many bytes.
 const SAVE_BYTES: usize = 32 << 10;
+/// Room for the head and the tag of the encryption, which then needs no second copy.
+const SEAL_BYTES: usize = 128;
 pub(super) const FEED_FINDING: Code = Code::IngressFeedFailed;
 
 /// Held while the file is written: a process and its successor each have a relay.
@@ -111,7 +113,7 @@ async fn save(config: &Config, replica: &Mutex<Replica>, changed: &Notify) {
         let written = coracle_tasks::spawn_blocking(move || {
             let _writing = WRITING.lock();
             file.write_with(|| {
-                let mut text = Vec::with_capacity(length);
+                let mut text = Vec::with_capacity(length + SEAL_BYTES);
                 lines.iter().for_each(|line| text.extend_from_slice(&line.text()));
                 text
             })

@@ -67,8 +67,16 @@ impl DataKeys {
 
     /// The form in which `plain` is stored under the store key `name`.
     pub fn encrypt(&self, name: &[u8], plain: &Bytes) -> Result<Bytes, PkiError> {
-        let Some(key) = self.0.first() else { return Ok(plain.clone()) };
-        Ok([PREFIX, key.id.as_bytes(), b":", &key.seal(name, plain)?].concat().into())
+        if self.0.is_empty() {
+            return Ok(plain.clone());
+        }
+        self.encrypt_in_place(name, plain.to_vec()).map(Bytes::from)
+    }
+
+    /// The same without a copy, for a large value.
+    pub fn encrypt_in_place(&self, name: &[u8], plain: Vec<u8>) -> Result<Vec<u8>, PkiError> {
+        let Some(key) = self.0.first() else { return Ok(plain) };
+        key.seal(name, &[PREFIX, key.id.as_bytes(), b":"].concat(), plain)
     }
 
     /// The inverse of [`DataKeys::encrypt`].
@@ -76,10 +84,19 @@ impl DataKeys {
     /// # Errors
     /// The key is not here, or the value was altered or moved.
     pub fn decrypt(&self, name: &[u8], stored: &Bytes) -> Result<Bytes, String> {
-        let Some((id, sealed)) = split(stored) else { return Ok(stored.clone()) };
+        if key_of(stored).is_none() {
+            return Ok(stored.clone());
+        }
+        self.decrypt_in_place(name, stored.to_vec()).map(Bytes::from)
+    }
+
+    /// The same without a copy, for a large value.
+    pub fn decrypt_in_place(&self, name: &[u8], stored: Vec<u8>) -> Result<Vec<u8>, String> {
+        let Some((id, sealed)) = split(&stored) else { return Ok(stored) };
         let key = self.0.iter().find(|key| key.id == id);
         let key = key.ok_or_else(|| format!("it is encrypted with the key {id}, which this server does not have"))?;
-        key.open(name, sealed).map(Bytes::from).ok_or_else(|| "its ciphertext is damaged".to_owned())
+        let head = stored.len() - sealed.len();
+        key.open(name, head, stored).ok_or_else(|| "its ciphertext is damaged".to_owned())
     }
 
     pub(super) fn to_record(&self) -> Vec<String> {

@@ -157,13 +157,14 @@ impl Envelope {
     pub(super) fn open(text: &str) -> Result<(Option<Envelope>, String), PkiError> {
         let Ok(file) = serde_json::from_str::<File>(text) else { return Ok((None, text.to_owned())) };
         let envelope = Envelope::unwrap_key(file.kms)?;
-        let plain = hex::decode(&file.sealed).ok().and_then(|sealed| envelope.key.open(PURPOSE, &sealed));
+        let plain = hex::decode(&file.sealed).ok().and_then(|sealed| envelope.key.open(PURPOSE, 0, sealed));
         Ok((Some(envelope), plain.and_then(|plain| String::from_utf8(plain).ok()).ok_or(PkiError::BadKey)?))
     }
 
     /// The file for a plain text.
     pub(super) fn seal(&self, plain: &str) -> Result<String, PkiError> {
-        let file = File { kms: self.wrapped.clone(), sealed: hex::encode(self.key.seal(PURPOSE, plain.as_bytes())?) };
+        let sealed = self.key.seal(PURPOSE, &[], plain.as_bytes().to_vec())?;
+        let file = File { kms: self.wrapped.clone(), sealed: hex::encode(sealed) };
         serde_json::to_string_pretty(&file).map_err(PkiError::BadRecord)
     }
 }

@@ -36,20 +36,21 @@ impl SealingKey {
         Some(SealingKey { id, text: text.to_owned(), key })
     }
 
-    /// `nonce || ciphertext || tag`, which opens only under the same `name`.
-    pub(super) fn seal(&self, name: &[u8], plain: &[u8]) -> Result<Vec<u8>, PkiError> {
+    /// Turns `body` into `head || nonce || ciphertext || tag` in place. It opens only under the same `name`.
+    pub(super) fn seal(&self, name: &[u8], head: &[u8], mut body: Vec<u8>) -> Result<Vec<u8>, PkiError> {
         let mut nonce = [0u8; NONCE_LEN];
         SystemRandom::new().fill(&mut nonce).map_err(|_| PkiError::Random)?;
-        let mut body = plain.to_vec();
-        let tag = self.key.seal_in_place_separate_tag(Nonce::assume_unique_for_key(nonce), Aad::from(name), &mut body);
-        Ok([nonce.as_slice(), &body, tag.map_err(|_| PkiError::BadKey)?.as_ref()].concat())
+        body.reserve_exact(head.len() + NONCE_LEN + AES_256_GCM.tag_len());
+        let sealed = self.key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(name), &mut body);
+        sealed.map_err(|_| PkiError::BadKey)?;
+        body.splice(..0, [head, &nonce[..]].concat());
+        Ok(body)
     }
 
-    pub(super) fn open(&self, name: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-        let (nonce, body) = sealed.split_first_chunk::<NONCE_LEN>()?;
-        let mut body = body.to_vec();
-        let length =
-            self.key.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(name), &mut body).ok()?.len();
+    /// The inverse of [`Self::seal`], for a head of this length.
+    pub(super) fn open(&self, name: &[u8], head: usize, mut body: Vec<u8>) -> Option<Vec<u8>> {
+        let nonce = Nonce::assume_unique_for_key(*body.get(head..)?.first_chunk::<NONCE_LEN>()?);
+        let length = self.key.open_within(nonce, Aad::from(name), &mut body, head + NONCE_LEN..).ok()?.len();
         body.truncate(length);
         Some(body)
     }
@@ -203,7 +204,7 @@ impl ClusterKey {
     pub fn seal_by(&self, id: Option<&str>, name: &str, plain: &[u8]) -> Result<Vec<u8>, PkiError> {
         let keys = self.keys.read();
         let key = keys.iter().find(|key| id.is_none_or(|id| key.id == id)).ok_or(PkiError::BadKey)?;
-        key.seal(name.as_bytes(), plain)
+        key.seal(name.as_bytes(), &[], plain.to_vec())
     }
 
     /// Decrypts what [`ClusterKey::seal`] made; anything altered, cut or sealed otherwise is refused.
@@ -215,7 +216,7 @@ impl ClusterKey {
     pub fn open_by(&self, name: &str, sealed: &[u8]) -> Result<(Vec<u8>, String), PkiError> {
         let wrong = || PkiError::WrongClusterKey(self.path.clone());
         let keys = self.keys.read();
-        let opened = keys.iter().find_map(|key| Some((key.open(name.as_bytes(), sealed)?, key.id.clone())));
+        let opened = keys.iter().find_map(|key| Some((key.open(name.as_bytes(), 0, sealed.to_vec())?, key.id.clone())));
         opened.ok_or_else(wrong)
     }
 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::{fmt, io};
 
-use bytes::Bytes;
 use coracle_auth::pki::data_keys::key_of;
 use coracle_auth::pki::{ClusterKey, LiveKeys};
 use coracle_host::secret_file::Seal;
@@ -23,7 +22,7 @@ impl Seal for NodeCache {
     fn seal(&self, name: &str, plain: Vec<u8>) -> io::Result<Vec<u8>> {
         let keys = self.keys.current();
         let sealed = match keys.data.active() {
-            Some(_) => keys.data.encrypt(name.as_bytes(), &Bytes::from(plain)).map(Vec::from),
+            Some(_) => keys.data.encrypt_in_place(name.as_bytes(), plain),
             None => self.cluster_key.seal(name, &plain),
         };
         sealed.map_err(io::Error::other)
@@ -31,7 +30,7 @@ impl Seal for NodeCache {
 
     fn open(&self, name: &str, sealed: Vec<u8>) -> Option<Vec<u8>> {
         if key_of(&sealed).is_some() {
-            self.keys.current().data.decrypt(name.as_bytes(), &Bytes::from(sealed)).ok().map(Vec::from)
+            self.keys.current().data.decrypt_in_place(name.as_bytes(), sealed).ok()
         } else {
             self.cluster_key.open(name, &sealed).ok()
         }
