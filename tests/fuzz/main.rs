@@ -10,6 +10,7 @@
 //! | `growth` | whole objects with scaled fields, through API, controllers, scheduler and kubelet |
 //! | `readers` | boundary values of each type of the schema, through the API's decoder and then through the readers |
 //! | `caches` | the memory that the controllers hold for each object |
+//! | `routes` | the memory that the compiler of routes and the proxy hold |
 //! | `coverage` | which code an input reached, when the build counts it |
 //!
 //! `cargo test --workspace --test fuzz` takes a second for each target, with the same variations every time. To search for longer,
@@ -25,6 +26,7 @@ mod coverage;
 mod growth;
 mod mutate;
 mod readers;
+mod routes;
 mod run;
 mod targets;
 

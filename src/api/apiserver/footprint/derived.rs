@@ -1,7 +1,8 @@
-//! What a server derives from routes and their Secrets: compiled rules for the leader and for the feed, and its own proxy's table.
+//! What a server derives from objects. From routes and their Secrets, that is the compiled rules of the leader and of the feed, and
+//! the table of its own proxy. From definitions and policies, it is their compiled expressions.
 //!
 //! It counts towards the total only, because namespaces have limits of their own for routes. An object counts whether or not it is
-//! served now, since one edit of another object can change that.
+//! in use now, since one write of another object can change that.
 
 use crate::kinds::resources::Resource;
 use coracle_apimachinery::scan;
@@ -17,7 +18,12 @@ const BACKEND: u64 = 3 << 10;
 const RULE: u64 = 1 << 10;
 /// A route with more rules is closed.
 const RULES_MAX: u64 = 10_000;
+/// A regular expression of a route, with the transitions that the proxy caches.
 const REGEX: u64 = 16 << 10;
+/// A regular expression of a schema.
+const PATTERN: u64 = 4 << 10;
+/// An expression in CEL.
+const EXPRESSION: u64 = 2 << 10;
 /// An item of a list in an annotation.
 const ITEM: u64 = 64;
 /// The parts of the names of the annotations whose value each path has a copy of.
@@ -40,6 +46,8 @@ pub fn weigh(resource: &Resource, json: &[u8]) -> u64 {
         ("gateway.networking.k8s.io", "Gateway") => gateway,
         ("gateway.networking.k8s.io", "HTTPRoute" | "GRPCRoute" | "TLSRoute") => gateway_route,
         ("traefik.io" | "traefik.containo.us", "IngressRoute" | "IngressRouteTCP") => traefik_route,
+        ("apiextensions.k8s.io", _) => definition,
+        ("admissionregistration.k8s.io", _) => policy,
         _ => return 0,
     };
     std::str::from_utf8(json).map_or(0, weigh)
@@ -124,6 +132,14 @@ fn traefik_route(json: &str) -> u64 {
     weight + hosts.len().max(1) as u64 * HOST
 }
 
+fn definition(json: &str) -> u64 {
+    PATTERN * count(json, r#""pattern":""#) + EXPRESSION * count(json, r#""rule":""#)
+}
+
+fn policy(json: &str) -> u64 {
+    EXPRESSION * count(json, r#""expression":""#)
+}
+
 /// The raw JSON at `path`, or nothing.
 fn member<'a>(json: &'a str, path: &[&str]) -> &'a str {
     scan::find_str(json, path).unwrap_or_default()
@@ -172,6 +188,13 @@ mod tests {
         let routes: Value = routes.into_iter().map(|text| json!({"match": text})).collect();
         let weight = traefik_route(&json!({"spec": {"routes": routes}}).to_string());
         assert_eq!(weight, ROUTE + 3 * HOST + 2 * BACKEND + 4 * RULE);
+    }
+
+    #[test]
+    fn the_expressions_of_a_schema_count_but_not_fields_of_the_same_name() {
+        let field =
+            json!({"pattern": "a+", "description": r#""rule":"a""#, "x-kubernetes-validations": [{"rule": "true"}]});
+        assert_eq!(definition(&json!({"properties": {"pattern": field}}).to_string()), PATTERN + EXPRESSION);
     }
 
     #[test]

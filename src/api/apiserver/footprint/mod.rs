@@ -10,7 +10,7 @@
 //! | --- | --- |
 //! | here | which account a write is charged to; refusals |
 //! | `weight` | what one object counts |
-//! | `derived` | what a route or a certificate adds to the total |
+//! | `derived` | what compiled routes, certificates and expressions add to the total |
 //! | `account` | when an account is full, and when it is counted again |
 //! | `census` | counting in the store; the limit |
 //! | `finished` | deleting finished pods to make room |
@@ -140,7 +140,9 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
     }
     let weight = form.weigh(value).saturating_sub(stored.map_or(Weight::ZERO, |stored| form.weigh(stored)));
     let is_small = SMALL_GROWTH.covers(weight);
-    let with_derived = weight + Weight { memory: derived::growth(resource, value, stored), stored: 0 };
+    let derived = derived::growth(resource, value, stored);
+    // Of a definition, the total counts the stored bytes.
+    let with_derived = weight + Weight { memory: derived, stored: derived };
     if with_derived == Weight::ZERO || (SMALL_GROWTH.covers(with_derived) && call.identity.is_control_loop()) {
         return Ok(());
     }
