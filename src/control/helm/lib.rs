@@ -64,7 +64,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    fn image(&self) -> String {
+    /// The image of the charts that name none.
+    pub fn image(&self) -> String {
         match (&self.job_image, &stamp().helm_digest) {
             (Some(image), _) => image.clone(),
             (None, Some(digest)) => format!("{IMAGE}@{digest}"),

@@ -98,7 +98,8 @@ impl Catalog {
                 image: image.clone(),
             }));
         }
-        next.copies.extend(self.copies.iter().filter(|copy| copy.is_still_needed(demand, reports)).cloned());
+        next.copies
+            .extend(self.copies.iter().filter(|copy| copy.is_still_needed(demand, reports, incarnation)).cloned());
         let mut omitted = next.enforce_limits();
         omitted.extend(next.gaps(demand, reports));
         (next, omitted)
@@ -210,14 +211,14 @@ impl Catalog {
             return None;
         }
         if let Some(server) = servers().next() {
-            let do_all_agree = copies.iter().all(|copy| copy.image.id == server.image.id);
+            let do_all_agree = copies.iter().all(|copy| copy.is_same_as(&server.image));
             return if do_all_agree { offer(server, false) } else { None };
         }
-        let SavedImage { config, layers, .. } = lost.image.clone();
-        let do_all_agree = copies.iter().all(|copy| copy.image.config == config && copy.image.layers == layers);
+        let do_all_agree = copies.iter().all(|copy| copy.has_content_of(&lost.image));
         if !do_all_agree || self.pulled.contains(name) || name.contains('@') || is_digest(name) {
             return None;
         }
+        let SavedImage { config, layers, .. } = lost.image.clone();
         // Its ID and its other names could be those of any other image.
         let image = SavedImage { id: String::new(), names: BTreeSet::from([name.clone()]), config, layers };
         Some(Offer { image: SavedImage { id: digest_of(&encoded(&image)), ..image }, is_last_resort: true })
@@ -226,7 +227,7 @@ impl Catalog {
 
 impl NodeCopy {
     /// Whether the copy of an earlier point stays. A blank machine lacks an image until its first pod needs it.
-    fn is_still_needed(&self, demand: &Demand, reports: &Reports) -> bool {
+    fn is_still_needed(&self, demand: &Demand, reports: &Reports, incarnation: Option<u64>) -> bool {
         let mut names = self.image.names.iter().chain([&self.image.id]).filter(|name| demand.names.contains_key(*name));
         names.any(|name| match reports.get(&self.node) {
             Some(Ok(report)) if report.has(name) => false,
@@ -234,9 +235,25 @@ impl NodeCopy {
                 report.inventory.store != self.store || report.failures.contains_key(name) || demand.is_restic(name)
             }
             Some(Err(_)) => true,
-            // The node was deleted. An agent's copy cannot replace that of a server.
-            None => !reports.values().flatten().any(|other| other.has(name) && (other.is_server || !self.is_server)),
+            None => !self.has_successor(name, reports, incarnation),
         })
+    }
+
+    /// Whether another node's image replaces the copy of a deleted node. An agent's image cannot replace that of a server.
+    fn has_successor(&self, name: &str, reports: &Reports, incarnation: Option<u64>) -> bool {
+        let others = reports.values().flatten().filter(|other| other.is_server || !self.is_server);
+        let mut images = others.flat_map(|other| &other.images).filter(|image| image.has_name(name));
+        // After a restore, more than one new machine may take over the node's pods.
+        images.any(|image| self.incarnation == incarnation || !self.is_same_as(image))
+    }
+
+    /// An image that has passed from an agent to another node has another ID there.
+    fn is_same_as(&self, image: &SavedImage) -> bool {
+        self.image.id == image.id || self.has_content_of(image)
+    }
+
+    fn has_content_of(&self, image: &SavedImage) -> bool {
+        self.image.config == image.config && self.image.layers == image.layers
     }
 }
 

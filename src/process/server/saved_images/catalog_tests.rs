@@ -74,7 +74,7 @@ fn a_copy_stays_until_its_store_has_lost_it_or_nothing_names_it() {
     assert_eq!(kept(APP, [report("agent", "blank", &[])].into()), ["agent"]);
     assert_eq!(kept(APP, [report("agent", "blank", &[image(APP, "newer")])].into()), ["agent"]);
     assert_eq!(kept(APP, [report("server", "blank", &[])].into()), ["agent"]);
-    assert_eq!(kept(APP, [report("server", "blank", &[image(APP, "app")])].into()), ["server"]);
+    assert_eq!(kept(APP, [report("server", "blank", &[image(APP, "newer")])].into()), ["server"]);
     assert!(kept(APP, [report("agent", "old", &[])].into()).is_empty());
     assert!(kept("other:1", [report("agent", "blank", &[])].into()).is_empty());
 }
@@ -164,4 +164,14 @@ fn nodes_that_disagree_pass_nothing_on() {
         assert!(offer("app").is_some());
         assert_eq!(offer("different"), None);
     }
+}
+
+#[test]
+fn a_second_new_machine_gets_the_image_of_a_deleted_node_too() {
+    let first = catalog(APP, &[("agent", image(APP, "app"))]);
+    let taken_over = first.offer(&request(APP), &takeover()).unwrap().image;
+    let reports = [report("server", "blank", std::slice::from_ref(&taken_over))].into();
+    let next = first.renew(&demand(APP), &reports, RESTORED).0;
+    assert_eq!(next.offer(&request(APP), &takeover()).unwrap().image, taken_over);
+    assert_eq!(first.renew(&demand(APP), &reports, BEFORE).0.copies.len(), 1);
 }

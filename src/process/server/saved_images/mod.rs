@@ -81,7 +81,12 @@ impl NodeImages {
         let reader = admin.clone();
         let read = coracle_tasks::spawn_blocking(move || {
             let objects = Objects::new(reader.cluster.node.store().clone());
-            anyhow::Ok((Demand::read(&objects, restic(&reader))?, nodes(&reader, &objects)?))
+            let mut demand = Demand::read(&objects, restic(&reader))?;
+            // The pods of helm exist only while a chart changes.
+            if let Some(helm) = reader.settings.helm.as_ref().and_then(|helm| full_name(&helm.image())) {
+                demand.names.entry(helm).or_default();
+            }
+            anyhow::Ok((demand, nodes(&reader, &objects)?))
         });
         let (demand, nodes) = read.await??;
         let mut reports = reports::collect(&admin.links, nodes, &demand).await;
