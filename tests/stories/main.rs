@@ -60,6 +60,7 @@ mod publishing;
 mod purges;
 mod push;
 mod pushed_pods;
+mod recover;
 mod registry;
 mod report;
 mod resources;

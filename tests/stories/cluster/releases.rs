@@ -228,6 +228,17 @@ fn the_sealed_copy_of_each_release_is_restored_with_only_its_passphrase() {
     });
 }
 
+#[test]
+fn a_new_machine_is_recovered_from_a_sealed_copy_without_an_index() {
+    let (cluster, expected) = open(&archive_directory().join("08d1eb7.tar.xz"), "sealed", &|cluster, state| {
+        let mut recover = crate::recover::command(&cluster.hosts[0]);
+        recover.arg("recover").arg(state.join("cluster.sealed")).arg("--passphrase-file").arg(state.join("passphrase"));
+        run(recover.env("INSTALL_CORACLE_SKIP_START", "true"));
+        copy_pushed_files(cluster, state);
+    });
+    compare(&cluster, &expected);
+}
+
 fn finalize(cluster: &Cluster) {
     assert_eventually!(60, "the upgrade is finalized", cluster.hosts[0].coracle(&["upgrade", "--finalize"]));
     assert_eq!(cluster_version(cluster), u64::from(CLUSTER_VERSIONS.max));

@@ -2,11 +2,12 @@
 //! row is there, and `coracle status` is true.
 //!
 //! Every step begins and ends with three public servers and an agent behind NAT, so the steps fit together in any order.
-//! `SEED=N tests/run life` repeats the order and the victims of a run, but not its timing.
+//! `SEED=N tests/run life` repeats the order and the victims of a run, but not its timing. `DESTINATION=folder` or `minio`
+//! overrides where the seed sends the backups.
 //!
 //! # Layout
 //! - `plan`: the steps that a seed stands for
-//! - `firm`: the machines, their disks and the bucket
+//! - `firm`: the machines, their disks and the destination of their backups
 //! - `shop`: the application and its database
 //! - `customer`: the constant writes, and the record of those that were acknowledged
 //! - `steps`: accidents and chores, as the guide describes them
@@ -32,7 +33,7 @@ fn a_cluster_keeps_its_promises_through_a_whole_life() {
     println!("SEED={seed}: {plan:?}");
 
     let begin = Instant::now();
-    let mut firm = Firm::found();
+    let mut firm = Firm::found(plan.destination);
     shop::open(&mut firm, plan.home);
     questions::ask_all(&mut firm);
     println!("ok SEED={seed}, opening: {:.0?}", begin.elapsed());

@@ -1,4 +1,4 @@
-//! The steps of a seed: one of 60 orders, two homes of the database, and three victims for each of two accidents.
+//! The steps of a seed: one of 60 orders, two homes of the database, two destinations, and three victims for each of two accidents.
 
 use rand::prelude::*;
 
@@ -7,6 +7,13 @@ use rand::prelude::*;
 pub enum Home {
     Server,
     Agent,
+}
+
+/// Where the backups go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Destination {
+    Folder,
+    Minio,
 }
 
 /// A machine, by what it does when its accident begins.
@@ -24,12 +31,13 @@ pub enum Step {
     DeadMachine(Victim),
     RollingRestart,
     /// The recovery uses the backup, however much has happened since.
-    LossOfAllServers,
+    LossOfAllMachines,
 }
 
 #[derive(Debug)]
 pub struct Plan {
     pub home: Home,
+    pub destination: Destination,
     pub steps: Vec<Step>,
 }
 
@@ -43,16 +51,22 @@ impl Plan {
             Step::FullDisk(victim()),
             Step::DeadMachine(victim()),
             Step::RollingRestart,
-            Step::LossOfAllServers,
+            Step::LossOfAllMachines,
         ];
         steps.shuffle(&mut random);
         let position = |wanted| steps.iter().position(|step| *step == wanted).unwrap();
-        let (backup, loss) = (position(Step::Backup), position(Step::LossOfAllServers));
+        let (backup, loss) = (position(Step::Backup), position(Step::LossOfAllMachines));
         if loss < backup {
             steps.swap(loss, backup);
         }
         // Backups must still work after all that has happened.
         steps.push(Step::Backup);
-        Plan { home, steps }
+        let destination = match std::env::var("DESTINATION").as_deref() {
+            Ok("folder") => Destination::Folder,
+            Ok("minio") => Destination::Minio,
+            Ok(other) => panic!("DESTINATION is {other:?}, expected folder or minio"),
+            Err(_) => *[Destination::Folder, Destination::Minio].choose(&mut random).unwrap(),
+        };
+        Plan { home, destination, steps }
     }
 }

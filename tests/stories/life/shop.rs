@@ -52,16 +52,12 @@ spec: {selector: {app: shop}, ports: [{port: 80, targetPort: 8080}]}
 pub fn open(firm: &mut Firm, home: Home) {
     start_database(firm, if home == Home::Agent { firm.agent } else { firm.servers[1] });
     build_image(firm);
-    push_image(firm);
+    firm.coracle(0, "images push shop/image.tar -n news");
     firm.cluster.apply(0, &APPLICATION.replace("REPLICAS", &REPLICAS.to_string()));
     let mut secret: serde_json::Value = serde_json::from_str(&certificate(&firm.certificate())).unwrap();
     secret["metadata"]["namespace"] = "news".into();
     firm.cluster.apply(0, &secret.to_string());
     firm.kubectl(&format!("-n news create ingress shop --class coracle --rule={HOST}/*=shop:80,tls=shop"));
-}
-
-pub fn push_image(firm: &Firm) {
-    firm.coracle(0, "images push shop/image.tar -n news");
 }
 
 /// The machines that have a pod of the workload `db` or `shop`.

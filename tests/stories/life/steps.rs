@@ -1,16 +1,15 @@
 //! The accidents and chores. Each uses the commands of the guide, and asks those questions that can be answered while it lasts.
 
-use std::process::Command;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 
-use super::firm::Firm;
+use super::firm::{Firm, PASSPHRASE};
 use super::plan::{Step, Victim};
 use super::questions::{serves_every_row, status_names};
-use super::shop::{machines_of, push_image};
+use super::shop::machines_of;
 use crate::cluster::full_disk::fill;
-use crate::cluster::hosts::Role;
-use crate::harness::run;
-
-const BUCKET: &str = "s3://backups/site/one/";
+use crate::harness::{Background, run};
+use crate::recover::{self, END_OF_COMMANDS, arguments_for};
 
 pub fn take(firm: &mut Firm, step: Step) {
     match step {
@@ -18,8 +17,8 @@ pub fn take(firm: &mut Firm, step: Step) {
         Step::FullDisk(victim) => fill_disk(firm, machine_of(firm, victim)),
         Step::DeadMachine(victim) => lose_machine(firm, machine_of(firm, victim)),
         Step::RollingRestart => restart_in_turn(firm),
-        Step::LossOfAllServers => {
-            lose_servers(firm);
+        Step::LossOfAllMachines => {
+            lose_all_machines(firm);
             recover(firm);
         }
     }
@@ -88,39 +87,52 @@ fn restart_in_turn(firm: &mut Firm) {
     assert_eq!(firm.kubectl(container), before, "the database was restarted, or its status was out of date");
 }
 
-fn lose_servers(firm: &mut Firm) {
+/// The agent outlasts the servers for a while.
+fn lose_all_machines(firm: &mut Firm) {
     let agent = firm.agent;
     let has_database = machines_of(firm, "db").contains(&agent);
     let has_replica = machines_of(firm, "shop").contains(&agent);
     let servers = firm.servers.clone();
     servers.iter().for_each(|server| firm.disconnect(*server));
     servers.iter().for_each(|server| firm.halt(*server));
-    if !has_database {
-        firm.customer.forfeit_since(firm.backed_up_before.expect("the backup comes first"));
-    }
 
     status_names(firm, agent, &["no-server-ready"], "");
     if has_database && has_replica {
         serves_every_row(firm, &[agent]);
     }
+    firm.disconnect(agent);
+    firm.halt(agent);
+    firm.customer.forfeit_since(firm.backed_up_before.expect("the backup comes first"));
 }
 
-/// Follows "Restore on a new machine". The new servers have other names and addresses than the lost ones.
+/// One command on the first machine, and while that waits, the one that it prints for each other machine.
 fn recover(firm: &mut Firm) {
-    let lost: Vec<_> = firm.servers.iter().map(|server| firm.host(*server).name.clone()).collect();
-    let [first, second, third] = [(); 3].map(|()| firm.cluster.add(Role::Server, &[]));
-    firm.cluster.hosts.swap(0, first);
-    firm.servers = vec![0, second, third];
-    firm.equip(&[0, second, third]);
-
-    firm.coracle(0, &format!("snapshot restore {BUCKET}"));
-    firm.start(0);
-    firm.coracle(firm.agent, &format!("member locate {}", firm.host(0).address));
-    status_names(firm, 0, &["pushed-images-missing"], "shop");
-    firm.kubectl(&format!("delete node {}", lost.join(" ")));
-    firm.start(second);
-    firm.start(third);
-    push_image(firm);
+    firm.replace_machines();
+    let on = |machine: usize, arguments: &[&str]| {
+        let mut command = recover::command(firm.host(machine));
+        let (first, rest) = arguments.split_at(2);
+        command.args(first);
+        if machine != firm.agent {
+            command.args(firm.access_flags()).env("CORACLE_SNAPSHOT_PASSPHRASE", PASSPHRASE);
+        }
+        command.args(rest).stdin(Stdio::null());
+        command
+    };
+    let mut first = on(0, &["recover", &firm.destination(), "--", "--node-name", &firm.host(0).name]);
+    let mut first = Background(first.stdout(Stdio::piped()).spawn().unwrap());
+    let mut lines = BufReader::new(first.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let printed = Vec::from_iter(lines.by_ref().take_while(|line| !line.starts_with(END_OF_COMMANDS))).join("\n");
+    println!("{printed}");
+    for machine in machines_but(firm, 0) {
+        run(&mut on(machine, &arguments_for(&printed, &firm.host(machine).name)));
+    }
+    lines.for_each(|line| println!("{line}"));
+    assert!(first.0.wait().unwrap().success());
+    serves_every_row(firm, &firm.machines());
+    for machine in firm.machines() {
+        recover::stop_service(firm.host(machine));
+        firm.start(machine);
+    }
 }
 
 fn machine_of(firm: &Firm, victim: Victim) -> usize {

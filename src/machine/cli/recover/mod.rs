@@ -19,7 +19,7 @@ mod settings;
 mod unpack;
 mod wait;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -35,6 +35,7 @@ use self::journal::Journal;
 use super::client::{Instance, print_line};
 use super::install;
 use crate::configuration::flags::s3::S3Args;
+use crate::configuration::process_environment;
 
 /// `coracle recover`.
 #[derive(Debug, Args)]
@@ -101,8 +102,9 @@ impl RecoverArgs {
         }
         self.destination.truncate(self.destination.trim_end_matches('/').len().max(1));
         self.instance.data_dir = std::path::absolute(&self.instance.data_dir).context("--data-dir")?;
-        self.instance.config =
-            self.instance.config.as_ref().map(std::path::absolute).transpose().context("--config")?;
+        let variable = process_environment("CORACLE_CONFIG_FILE").filter(|file| !file.is_empty());
+        let config = self.instance.config.take().or(variable.map(PathBuf::from));
+        self.instance.config = config.map(std::path::absolute).transpose().context("--config")?;
         Ok(())
     }
 }

@@ -188,7 +188,7 @@ mod tests {
             "snapshot-s3=true snapshot-s3-bucket=a snapshot-s3-endpoint=old snapshot-s3-sse=AES256 volume-backup=s3";
         for (flags, destination, expected) in [
             ("backup-to=/a", "/b", "backup-to=/b"),
-            ("backup-to=s3://a snapshot-s3-secret-key=old", "s3://b/c", "backup-to=s3://b/c snapshot-s3-endpoint=new"),
+            ("backup-to=s3://a snapshot-s3-secret-key=old", "s3://b/c", "backup-to=s3://b/c/ snapshot-s3-endpoint=new"),
             ("volume-backup=/a", "/b/recovery-points", "volume-backup=/b"),
             (parts, "/b", "backup-to=/b"),
             (
