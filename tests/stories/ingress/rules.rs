@@ -283,26 +283,34 @@ fn backends_with_tls(server: &Server) {
     );
 }
 
-/// An address range takes several times the bytes of its text, so these Ingresses are within every limit on input.
+/// With `$host`, each host has its own filter for authentication, in which a header's name takes many times the bytes of its text.
+/// These Ingresses are thus within every limit on input.
 #[test]
 fn routes_that_take_too_much_memory_are_closed_alone() {
     let server = Server::start(&[]);
-    let guarded = |name: &str, ranges: usize| {
-        let rules: Vec<String> = (0..1000).map(|path| format!("Exact m.test/{name}/{path} web")).collect();
+    let guarded = |name: &str, headers: usize| {
+        let rules: Vec<String> = (0..300).map(|host| format!("Exact {name}{host}.test/own web")).collect();
         let rules: Vec<&str> = rules.iter().map(String::as_str).collect();
-        ingress(name, &rules, &[("allowlist-source-range", &vec!["::"; ranges].join(","))])
+        let headers = vec!["a"; headers].join(",");
+        let annotations = [
+            ("temporal-redirect", "https://example.test"),
+            ("auth-url", "http://web/?rd=http://$host"),
+            ("auth-response-headers", headers.as_str()),
+        ];
+        ingress(name, &rules, &annotations)
     };
-    let root = ingress("root", &["Prefix m.test/ web"], &[("permanent-redirect", "https://example.test")]);
-    apply(&server, vec![guarded("first", 1500), guarded("huge", 5400), guarded("second", 1500), root]);
-    let statuses = [("first/1", 403), ("huge/1", 503), ("second/1", 503), ("second/other", 301)];
-    for (path, status) in statuses {
-        expect(&server, &[(&format!("m.test/{path}"), &format!("HTTP/1.1 {status}"))]);
+    let root = ingress("root", &["Prefix second1.test/ web"], &[("permanent-redirect", "https://example.test")]);
+    apply(&server, vec![guarded("first", 3000), guarded("huge", 8000), guarded("second", 3000), root]);
+    for (url, status) in
+        [("first1.test/own", 302), ("huge1.test/own", 503), ("second1.test/own", 503), ("second1.test/other", 301)]
+    {
+        expect(&server, &[(url, &format!("HTTP/1.1 {status}"))]);
     }
     for reason in ["compiling it takes more than", "48 MiB of compiled routes"] {
         super::wait_for(reason, || server.kubectl_try(&["get", "events"]));
     }
     server.kubectl(&["delete", "ingress", "first"]);
-    expect(&server, &[("m.test/second/1", "HTTP/1.1 403")]);
+    expect(&server, &[("second1.test/own", "HTTP/1.1 302")]);
 }
 
 fn a_host_stays_with_its_namespace(server: &Server) {
