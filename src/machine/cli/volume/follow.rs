@@ -122,7 +122,7 @@ impl Session {
     }
 
     /// For the namespace that has the name now. A later one needs its own grant.
-    pub fn grant(&self, namespace: &str) -> anyhow::Result<()> {
+    pub fn record_grant(&self, namespace: &str) -> anyhow::Result<()> {
         let found: Value = self.client.call(Method::GET, &NAMESPACES.object("", namespace), &())?;
         self.create_namespace()?;
         let (path, uid) = (CONFIG_MAPS.object(NAMESPACE, GRANTS), &found["metadata"]["uid"]);
@@ -131,8 +131,12 @@ impl Session {
             if existing.is_some() { (Method::PUT, path) } else { (Method::POST, CONFIG_MAPS.collection(NAMESPACE)) };
         let mut grants = existing.unwrap_or_else(|| json!({"metadata": {"name": GRANTS}}));
         grants["data"][namespace] = uid.clone();
-        self.client.send(method, &path, &grants)?;
-        // Claims that were refused are tried again at once.
+        self.client.send(method, &path, &grants).map(drop)
+    }
+
+    /// Also has the claims that were refused tried again at once.
+    pub fn grant(&self, namespace: &str) -> anyhow::Result<()> {
+        self.record_grant(namespace)?;
         for Operation { name, order, status, .. } in self.operations()? {
             if status.phase == Phase::Failed
                 && matches!(order, Order::Fill { claim, .. } if claim.namespace == namespace)

@@ -45,10 +45,11 @@ impl Session {
         bail!("the list of backups keeps changing; repeat the command")
     }
 
+    /// Refused claims are not tried again, since that would download the backup beside the restore that follows.
     pub(super) fn create_and_grant(&self, namespace: &str) -> anyhow::Result<()> {
         let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}});
         unless(409, self.client.send(Method::POST, &NAMESPACES.collection(""), &object))?;
-        self.grant(namespace)
+        self.record_grant(namespace)
     }
 
     fn unclaimed_map(&self) -> anyhow::Result<ConfigMap> {
