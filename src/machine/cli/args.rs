@@ -58,7 +58,7 @@ pub enum Command {
     /// Save, list, prune, delete and restore snapshots of the cluster's state, locally and in S3
     #[command(alias = "etcd-snapshot")]
     Snapshot(super::snapshot::SnapshotArgs),
-    /// List, back up, restore and move local-path volumes
+    /// List, back up, restore and move volumes
     #[command(alias = "volumes")]
     Volume(super::volume::VolumeArgs),
     /// Bring a lost cluster back on this new machine, from its backups and their passphrase
