@@ -24,17 +24,17 @@ const FIELDS: [&str; 2] = [r#""image":""#, r#""reference":""#];
 const ID_DIGITS_MIN: usize = 12;
 
 impl Registry {
-    /// Responds with those names and IDs of the request that nothing needs. The cluster needs `own_image` without a workload.
+    /// Responds with those names and IDs of the request that nothing needs. The cluster needs `own_images` without a workload.
     pub fn respond_with_unnamed(
         self: Arc<Self>,
         request: Request<Body>,
-        own_image: String,
+        own_images: Vec<String>,
     ) -> BoxFuture<'static, Response<Body>> {
-        async move { self.list_unnamed(request.into_body(), own_image).await.unwrap_or_else(Error::into_response) }
+        async move { self.list_unnamed(request.into_body(), own_images).await.unwrap_or_else(Error::into_response) }
             .boxed()
     }
 
-    async fn list_unnamed(self: &Arc<Self>, body: Body, own_image: String) -> Result<Response<Body>> {
+    async fn list_unnamed(self: &Arc<Self>, body: Body, own_images: Vec<String>) -> Result<Response<Body>> {
         let body = body.collect(REMOVED_NAMES_MAX * NAME_BYTES_MAX).await.map_err(Status::too_large)?;
         let mut names: BTreeSet<String> =
             serde_json::from_slice(&body).map_err(|_| Status::bad_request("expected a list of images"))?;
@@ -43,7 +43,7 @@ impl Registry {
         let turn = self.scans.enter(Owner::new("", "")).await;
         let unnamed = self.blocking(move |this| {
             let _turn = turn;
-            strike(&mut names, &own_image);
+            own_images.iter().for_each(|image| strike(&mut names, image));
             retention::visit_users(this.backend.store(), &mut |object| {
                 images_in(object).for_each(|image| strike(&mut names, image));
             })?;
