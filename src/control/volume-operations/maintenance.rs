@@ -160,6 +160,9 @@ impl Run {
     }
 
     async fn check_and_repair(&self, node: &str, state: &State, order: Maintenance) -> Outcome {
+        if state.node.is_some() {
+            Box::pin(self.require_present_password(node)).await?;
+        }
         let part = format!("{}/{PARTS}", state.checks % PARTS + 1);
         let reads_all = order.reads_all || state.needs_repair;
         let (option, extent) = if reads_all {
@@ -189,6 +192,16 @@ impl Run {
             Box::pin(self.salvage(node, &[])).await?;
         }
         Ok(())
+    }
+
+    /// A check would also pass with the previous password, which a new machine lacks. Only a writing command adds the present one.
+    async fn require_present_password(&self, node: &str) -> Outcome {
+        if self.cluster.access().await?.previous_password.is_none() {
+            return Ok(());
+        }
+        self.restic(Invocation::writing(node, &["key", "list"]), false).await?.success("key list")?;
+        let has_previous = self.cluster.access().await?.previous_password.is_some();
+        if has_previous { Err(Refusal::WrongPassphrase.into()) } else { Ok(()) }
     }
 
     /// Reads all data. Further attempts and leaders of the same operation count against the daily limit too.

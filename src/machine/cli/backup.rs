@@ -34,15 +34,16 @@ pub struct BackupArgs {
 pub fn run(BackupArgs { check, instance }: &BackupArgs) -> anyhow::Result<ExitCode> {
     let Report { has_destination, volumes, .. } = request(instance, Operation::Coverage)?;
     ensure!(has_destination, "this server has no destination for backups: set backup-to; see docs/guide/backup.md");
-    // The volumes come first, so that the objects in the point record their backups.
-    let (claims, order) = if *check {
-        (volumes.backed_up, Order::Maintain(Maintenance { must_check: true, ..Maintenance::default() }))
+    let perform = |claims: usize, order| if claims > 0 { volume::perform(instance, &order) } else { Ok(()) };
+    let results = if *check {
+        // The point comes first, because its check notices a new secret, which voids earlier checks of the volumes.
+        let order = Order::Maintain(Maintenance { must_check: true, ..Maintenance::default() });
+        [prove(instance), perform(volumes.backed_up, order)]
     } else {
-        (volumes.wanted.len(), Order::Backup { claims: volumes.wanted, may_init: false })
+        // The volumes come first, so that the objects in the point record their backups.
+        [perform(volumes.wanted.len(), Order::Backup { claims: volumes.wanted, may_init: false }), take(instance)]
     };
-    let of_volumes = if claims > 0 { volume::perform(instance, &order) } else { Ok(()) };
-    let of_point = if *check { prove(instance) } else { take(instance) };
-    let failures: Vec<_> = [of_volumes, of_point].into_iter().filter_map(Result::err).collect();
+    let failures: Vec<_> = results.into_iter().filter_map(Result::err).collect();
     for error in &failures {
         terminal::print_error(format_args!("{error:#}"));
     }
