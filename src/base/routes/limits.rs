@@ -32,7 +32,7 @@ pub(crate) static CLOSED_MEMORY: Limit = Limit::Bytes(CLOSED_MEMORY_MAX, "closed
 
 /// Each is sent to every node.
 pub(crate) static REFERENCES: Limit = Limit::Count(REFERENCES_MAX, "Secrets and Services that its Ingresses name");
-/// Each needs a watch.
+/// Each is read again after a gap in the watch of its kind.
 pub(crate) static WATCHES: Limit = Limit::Count(WATCHES_MAX, "Secrets and ConfigMaps that its routes name");
 /// Every server and every proxy holds these in memory.
 pub(crate) static EXCERPTS: Limit = Limit::Bytes(EXCERPTS_MAX, "Secrets and ConfigMaps that routes name");

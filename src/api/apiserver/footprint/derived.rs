@@ -133,7 +133,10 @@ fn traefik_route(json: &str) -> u64 {
 }
 
 fn definition(json: &str) -> u64 {
-    PATTERN * count(json, r#""pattern":""#) + EXPRESSION * count(json, r#""rule":""#)
+    // Equal patterns are compiled once, and generated schemas repeat a few of them hundreds of times.
+    let values = json.split(r#""pattern":"#).skip(1).filter(|rest| rest.starts_with('"'));
+    let patterns = BTreeSet::from_iter(values.filter_map(|rest| rest.get(..scan::skip_value(rest.as_bytes(), 0)?)));
+    PATTERN * patterns.len() as u64 + EXPRESSION * count(json, r#""rule":""#)
 }
 
 fn policy(json: &str) -> u64 {
@@ -195,6 +198,12 @@ mod tests {
         let field =
             json!({"pattern": "a+", "description": r#""rule":"a""#, "x-kubernetes-validations": [{"rule": "true"}]});
         assert_eq!(definition(&json!({"properties": {"pattern": field}}).to_string()), PATTERN + EXPRESSION);
+    }
+
+    #[test]
+    fn equal_patterns_of_a_definition_count_once() {
+        let fields = ["\"a", "\"b", "\"a"].map(|pattern| json!({"pattern": pattern}));
+        assert_eq!(definition(&json!({"anyOf": fields}).to_string()), 2 * PATTERN);
     }
 
     #[test]
