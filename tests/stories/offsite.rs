@@ -320,14 +320,16 @@ fn scheduled_copies_are_pruned_and_every_server_reports_their_age_and_failures()
         view["stale"] == true && view["problems"].to_string().contains("cannot upload snapshots")
     });
     cluster.hosts[0].stop();
-    start(&mut cluster, 0, storage.flags().into_iter().chain([storage.passphrase_flag()]));
+    start(&mut cluster, 0, storage.flags());
     let remembered = wait_for_offsite(&cluster.hosts[0], "the state is back", Value::is_object);
-    assert!(remembered["lastGood"] == view["lastGood"] && remembered["problems"] != json!([]), "{remembered}");
+    assert_eq!(remembered["lastGood"], view["lastGood"]);
+    assert!(remembered["problems"].to_string().contains("cannot upload snapshots"), "{remembered}");
 
     // Without a command, and long before the next scheduled time.
     storage.start(&cluster);
     let view = wait_for_offsite(&cluster.hosts[0], "the upload is retried", |view| {
-        view["lastGood"]["path"].as_str().is_some_and(|url| url.ends_with(".sealed")) && view["problems"] == json!([])
+        let codes = view["problems"].as_array().into_iter().flatten().map(|finding| finding["code"].as_str());
+        view["lastGood"] != remembered["lastGood"] && codes.eq([Some("offsite-without-key")])
     });
     cluster.hosts[0].coracle(&["snapshot", "prune", "--yes", "--keep=0"]).unwrap();
     assert_eq!(copies(&cluster.hosts[0])[1..], [view["lastGood"]["path"].as_str().unwrap()]);
@@ -555,10 +557,13 @@ fn a_folder_has_the_pushed_images_and_opens_with_the_token_or_the_cluster_key() 
         let found = files_in(&data_dir, "*/server/images/*/blobs/*");
         if found == pushed { Ok(()) } else { Err(format!("{found:?}")) }
     });
+    // The point that follows the rotation has files under another key.
+    let piece = run(Command::new("find").args([&path("nas/files"), "-name", "*.0", "-printf", "%f", "-quit"]));
+    let of_old_key = format!("*/files/*/{}.*", String::from_utf8(piece.stdout).unwrap().split_once('.').unwrap().0);
     cluster.hosts[0].coracle(&["certificate", "rotate-ca", "--now"]).unwrap();
     cluster.hosts[0].coracle(&["snapshot", "verify", sealed]).unwrap();
 
-    let before = files_in(path("nas").as_ref(), "*/files/*").1;
+    let before = files_in(path("nas").as_ref(), &of_old_key).1;
     cluster.hosts[0].coracle(&["images", "purge", "app:1", "--yes"]).unwrap();
-    assert!(files_in(path("nas").as_ref(), "*/files/*").1 <= before - pushed.1);
+    assert!(files_in(path("nas").as_ref(), &of_old_key).1 <= before - pushed.1);
 }

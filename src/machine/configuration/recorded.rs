@@ -1,16 +1,25 @@
-//! The settings as a recovery point records them, secrets included.
+//! The settings as a recovery point records them, with all secrets except the passphrase. The key of a point's files comes from the
+//! CA, so whoever can open an earlier point could otherwise read a later passphrase.
 
 use std::path::{Path, PathBuf};
 
 use clap::CommandFactory;
 use coracle_backup::offsite::index::ServerSettings;
+use coracle_backup::offsite::options::PASSPHRASE;
 
 use super::Configuration;
 use super::flags::Start;
 
-/// Flags whose file is written, belongs to the machine, or is used only once.
-const NOT_RECORDED: [&str; 6] =
-    ["audit-log-path", "cluster-reset-restore-path", "ingress-access-log", "log", "resolv-conf", "write-kubeconfig"];
+/// Flags whose file is written, belongs to the machine, is used only once, or holds the passphrase.
+const NOT_RECORDED: [&str; 7] = [
+    "audit-log-path",
+    "cluster-reset-restore-path",
+    "ingress-access-log",
+    "log",
+    "resolv-conf",
+    "snapshot-passphrase-file",
+    "write-kubeconfig",
+];
 
 impl Configuration {
     /// The values in effect, and the files that they or their defaults name.
@@ -22,6 +31,7 @@ impl Configuration {
         let variables =
             std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         recorded.variables = variables.filter(|(name, _)| Self::reads_variable(name)).collect();
+        recorded.variables.entry(PASSPHRASE.to_owned()).and_modify(String::clear);
         let config = self.value("config").map_or(super::CONFIG, |value| &value.text);
         let mut files = vec![PathBuf::from(config), format!("{config}.d").into()];
         let cli = Start::command();

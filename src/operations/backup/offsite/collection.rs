@@ -46,14 +46,16 @@ impl Companion<'_> {
 }
 
 impl Files {
-    fn marker_prefix(&self, server: &str) -> String {
-        format!("{}{}-", self.points_folder(), &sha256(server.as_bytes())[..16])
+    /// The name of a server is not enough: a restored clone has it too, and the destination may also be the directory of snapshots.
+    pub(super) fn marker_prefix(&self, server: &str, owner: Option<&Owner>) -> String {
+        let author = format!("{server}/{}", owner.map_or("", |owner| owner.id.as_str()));
+        format!("{}{}-", self.points_folder(), &sha256(author.as_bytes())[..16])
     }
 
-    /// Returns when every collection that may have missed this index has ended.
-    pub(super) async fn await_collections(&self, index: &str, server: &str) -> anyhow::Result<()> {
-        let (folder, own, deadline) =
-            (self.points_folder(), self.marker_prefix(server), Instant::now() + MARKER_TIMEOUT);
+    /// Returns when every collection that may have missed the index of this copy has ended.
+    pub(super) async fn await_collections(&self, copy: &str, server: &str) -> anyhow::Result<()> {
+        let own = self.marker_prefix(server, CopyName::parse(copy).map(|name| name.owner).as_ref());
+        let (folder, index, deadline) = (self.points_folder(), self.index_name(copy), Instant::now() + MARKER_TIMEOUT);
         let mut markers = self.storage.objects(&folder).await?;
         let now = markers.iter().find(|object| object.name == index).map(|object| object.stored).unwrap_or_default();
         markers.retain(|object| object.name.ends_with(MARKER));
@@ -76,7 +78,7 @@ impl Files {
         if self.garbage(owner).await?.is_empty() {
             return Ok(());
         }
-        let marker = format!("{}{:016x}{MARKER}", self.marker_prefix(server), rand::random::<u64>());
+        let marker = format!("{}{:016x}{MARKER}", self.marker_prefix(server, owner), rand::random::<u64>());
         let deadline = Instant::now() + TIME_LIMIT;
         self.storage.write(&marker, vec![0]).await?;
         // After an error the marker stays, because the deletion may still be under way.
@@ -105,7 +107,7 @@ impl Files {
         }
         let now = self.storage.service_time(Timestamp::now());
         let newest = companions.iter().map(|object| object.stored).max().unwrap_or_default().min(now);
-        let (mut needed, mut other_keys) = (HashSet::new(), HashSet::new());
+        let (mut kept, mut other_keys) = (Vec::new(), HashSet::new());
         for object in &companions {
             let Some(Companion { copy, key }) = Companion::parse(&object.name) else { continue };
             let is_uploading = CopyName::parse(copy).is_some_and(|name| Some(&name.owner) != owner)
@@ -113,12 +115,17 @@ impl Files {
             if !copies.contains(copy) && !is_uploading {
                 self.storage.delete(&object.name).await?;
             } else if key == Some(self.keys.id.as_str()) {
-                for file in self.read_index(copy).await?.unwrap_or_default().files {
-                    needed.extend(file.parts.iter().map(|part| self.keys.content(&file, part)));
-                }
+                kept.push(copy);
             } else {
                 // This server cannot read the index, so all files under that key stay.
                 other_keys.extend(key);
+            }
+        }
+        // This comes last, so that a key that may not read still deletes the obsolete indexes.
+        let mut needed = HashSet::new();
+        for copy in kept {
+            for file in self.read_index(copy).await?.unwrap_or_default().files {
+                needed.extend(file.parts.iter().map(|part| self.keys.content(&file, part)));
             }
         }
         let is_garbage = |name: &String| match parse_piece(name) {

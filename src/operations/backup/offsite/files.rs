@@ -21,8 +21,7 @@ use rand::seq::SliceRandom;
 use ring::digest::{self, SHA256};
 
 use super::contents::Contents;
-use super::http::MAX_RESPONSE;
-use super::index::{File, Index, Part};
+use super::index::{File, Index, MAX_SIZE, Part, SUFFIX};
 use super::keys::{Keys, OVERHEAD};
 use super::storage::Storage;
 
@@ -75,7 +74,7 @@ impl Files {
     }
 
     pub(super) fn index_name(&self, copy: &str) -> String {
-        format!("{}{copy}.{}.index", self.points_folder(), self.keys.id)
+        format!("{}{copy}.{}{SUFFIX}", self.points_folder(), self.keys.id)
     }
 
     fn piece_prefix(&self, file: &File, part: &Part) -> String {
@@ -120,10 +119,10 @@ impl Files {
     ) -> anyhow::Result<Stored> {
         let name = self.index_name(copy);
         let sealed = self.keys.seal(&name, serde_json::to_vec(index)?)?;
-        ensure!(sealed.len() <= MAX_RESPONSE, "the list of {} files exceeds {MAX_RESPONSE} bytes", index.files.len());
+        ensure!(sealed.len() <= MAX_SIZE, "the list of {} files exceeds {MAX_SIZE} bytes", index.files.len());
         self.storage.write(&name, sealed).await?;
         let listed = async {
-            self.await_collections(&name, &index.server).await?;
+            self.await_collections(copy, &index.server).await?;
             self.present().await
         };
         let listed = listed.await.inspect_err(|error| tracing::info!(%error, "failed to list the backed-up files"));

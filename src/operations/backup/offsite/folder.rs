@@ -1,6 +1,6 @@
 //! A destination in the file system, usually a network share.
 //!
-//! A share that is not mounted leaves a directory of the root disk in its place. Only [`Folder::prepare`] decides that a directory is
+//! A share that is not mounted leaves a directory of the root disk in its place. So [`Folder::prepare`] decides whether a directory is
 //! the destination, and every write requires the subdirectory that it has created there.
 
 use std::fs::{self, File};
@@ -32,6 +32,8 @@ enum Unusable {
     Missing(PathBuf),
     #[error("{0} is in /etc/fstab, but is not mounted; mount it")]
     NotMounted(PathBuf),
+    #[error("{0} is on the root disk; mount the backup disk there, or if this is intended run `mkdir {0}/{POINTS}`")]
+    OnRootDisk(PathBuf),
     #[error("the earlier backups are gone from {0}; mount it, or to begin anew run `mkdir -p {0}/{POINTS}`")]
     Emptied(PathBuf),
 }
@@ -57,17 +59,26 @@ impl Folder {
             let named = this.enclosing_repository().unwrap_or(&this.0);
             let real = named.canonicalize().context(Unusable::Missing(named.to_owned()))?;
             let [fstab, mounts] = ["/etc/fstab", "/proc/self/mounts"].map(fs::read_to_string);
-            if let (Ok(fstab), Ok(mounts)) = (fstab, mounts)
-                && let Some(point) = unmounted(&real, &fstab, &mounts)
-            {
-                return Err(Unusable::NotMounted(point).into());
+            let is_new = !this.0.join(POINTS).exists() && !this.repository().join("config").exists();
+            if let Ok(mounts) = mounts {
+                if let Some(point) = unmounted(&real, &fstab.unwrap_or_default(), &mounts) {
+                    return Err(Unusable::NotMounted(point).into());
+                }
+                if is_new && this.enclosing_repository().is_none() && is_bare_mount_point(&real, &mounts) {
+                    return Err(Unusable::OnRootDisk(this.0.clone()).into());
+                }
             }
-            if was_used && !this.0.join(POINTS).exists() && !this.repository().join("config").exists() {
+            if was_used && is_new {
                 return Err(Unusable::Emptied(this.0.clone()).into());
             }
             make_dir(&this.0.join(POINTS))
         });
         prepared.await?
+    }
+
+    /// Makes the directory of a snapshot writable. The files belong beside the snapshot, whichever disk it is on.
+    pub(super) async fn accept(&self) -> anyhow::Result<()> {
+        self.run("create", POINTS, |this, name| make_dir(&this.0.join(name))).await
     }
 
     fn put(&self, name: &str, content: &mut dyn Read) -> anyhow::Result<u64> {
@@ -145,7 +156,7 @@ impl Storage for Folder {
         self.run("read", name, |this, name| {
             let Some(file) = optional(File::open(this.0.join(name)))? else { return Ok(None) };
             let mut bytes = Vec::new();
-            file.take(super::http::MAX_RESPONSE as u64).read_to_end(&mut bytes)?;
+            file.take(super::index::MAX_SIZE as u64).read_to_end(&mut bytes)?;
             Ok(Some(bytes.into()))
         })
         .await
@@ -179,16 +190,22 @@ pub(super) fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// A mount point above `path` that `fstab` has and `mounts` lacks. Both have the format of fstab(5).
+/// The mount points above `path`, except the root, in a table with the format of fstab(5).
+fn mount_points(path: &Path, table: &str) -> Vec<PathBuf> {
+    let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let points = entries.filter_map(|line| Some(PathBuf::from(line.split_whitespace().nth(1)?.replace("\\040", " "))));
+    points.filter(|point| path.starts_with(point) && point.parent().is_some()).collect()
+}
+
+/// A mount point above `path` that `fstab` has and `mounts` lacks.
 fn unmounted(path: &Path, fstab: &str, mounts: &str) -> Option<PathBuf> {
-    let points = |table: &str| -> Vec<PathBuf> {
-        let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
-        let points =
-            entries.filter_map(|line| Some(PathBuf::from(line.split_whitespace().nth(1)?.replace("\\040", " "))));
-        points.filter(|point| path.starts_with(point) && point.parent().is_some()).collect()
-    };
-    let mounted = points(mounts);
-    points(fstab).into_iter().find(|point| !mounted.contains(point))
+    let mounted = mount_points(path, mounts);
+    mount_points(path, fstab).into_iter().find(|point| !mounted.contains(point))
+}
+
+/// Whether `path` lies where disks are mounted, and none is. A share that is mounted by hand or by a unit is not in fstab.
+fn is_bare_mount_point(path: &Path, mounts: &str) -> bool {
+    ["/mnt", "/media"].iter().any(|top| path.starts_with(top)) && mount_points(path, mounts).is_empty()
 }
 
 #[cfg(test)]
@@ -202,6 +219,16 @@ mod tests {
         assert_eq!(missing("/mnt/my nas/b", ""), Some("/mnt/my nas".into()));
         assert_eq!(missing("/mnt/my nas/b", "nas:/b /mnt/my\\040nas nfs4 rw"), None);
         assert_eq!(missing("/mnt/other", ""), None);
+    }
+
+    #[test]
+    fn a_folder_among_the_mount_points_must_not_be_on_the_root_disk() {
+        let mounts = "/dev/a / ext4 rw\nnas:/b /mnt/nas nfs4 rw";
+        for (path, is_bare) in
+            [("/mnt/nas/shop", false), ("/mnt/nas2", true), ("/media/usb/shop", true), ("/srv/backups", false)]
+        {
+            assert_eq!(is_bare_mount_point(path.as_ref(), mounts), is_bare, "{path}");
+        }
     }
 
     #[tokio::test]

@@ -10,11 +10,11 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use object_store::ClientOptions;
 use object_store::client::{HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService};
 
-use super::response;
 use super::signer::Signer;
+use super::{index, response};
 
-/// The largest response, in bytes: a part of a download, or a page of a listing.
-pub(super) const MAX_RESPONSE: usize = 8 << 20;
+/// The largest response other than an index, in bytes: a part of a download, or a page of a listing.
+const MAX_RESPONSE: usize = 8 << 20;
 /// Repetitions of a request: with the service's time, and with the bucket's region.
 const MAX_CORRECTIONS: usize = 2;
 
@@ -99,11 +99,12 @@ impl Transport {
     }
 
     async fn transfer(&self, request: http::Request<Body>) -> Result<(http::response::Parts, Bytes), HttpError> {
+        let limit = if request.uri().path().ends_with(index::SUFFIX) { index::MAX_SIZE } else { MAX_RESPONSE };
         let (parts, body) = self.client.send(request).await.map_err(send_error)?.into_parts();
-        match Limited::new(body, MAX_RESPONSE).collect().await {
+        match Limited::new(body, limit).collect().await {
             Ok(body) => Ok((parts, body.to_bytes())),
             Err(cause) if cause.is::<LengthLimitError>() => {
-                Err(error(HttpErrorKind::Decode, format!("the response exceeds {MAX_RESPONSE} bytes")))
+                Err(error(HttpErrorKind::Decode, format!("the response exceeds {limit} bytes")))
             }
             Err(cause) => Err(error(HttpErrorKind::Interrupted, format!("the response was interrupted: {cause}"))),
         }

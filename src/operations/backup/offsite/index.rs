@@ -6,6 +6,11 @@ use std::path::PathBuf;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+/// What the name of an index ends in.
+pub(super) const SUFFIX: &str = ".index";
+/// The largest index in bytes, which lists about 250,000 files. No other object that is read at once is as large.
+pub(super) const MAX_SIZE: usize = 64 << 20;
+
 /// What a point holds besides its snapshot.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -108,11 +113,6 @@ impl File {
     /// Its length in bytes.
     pub fn size(&self) -> u64 {
         self.parts.iter().map(|part| part.size).fold(0, u64::saturating_add)
-    }
-
-    /// Its SHA-256 in hexadecimal digits, for a file of an image.
-    pub fn sha256(&self) -> Option<&str> {
-        self.parts.first().filter(|_| self.kind.is_addressed()).map(|part| part.checksum.as_str())
     }
 }
 

@@ -75,7 +75,7 @@ use self::folder::Folder;
 use self::keys::Keys;
 use self::name::{CopyName, Owner};
 use self::options::{Key, Options};
-use self::storage::Storage;
+use self::storage::{Storage, is_denied};
 use self::target::Target;
 use crate::Server;
 use crate::retention::{EXTRA_FORMER, Policy};
@@ -267,7 +267,13 @@ impl Offsite {
             }
         }
         let deleted = expired.iter().map(|copy| storage.describe(&copy.name, copy.size)).collect();
-        failures.extend(self.collect(storage, &owner).await.err());
+        // Copies can be deleted with a key that may not read. Their files cannot, because only the indexes tell which are needed.
+        let mut collection_failure = self.collect(storage, &owner).await.err();
+        let refusal = collection_failure.take_if(|error| is_denied(error)).as_ref().map(record::one_line);
+        if self.is_regular() {
+            record::update(self.server()?, move |record| record.collection_refusal = refusal).await;
+        }
+        failures.extend(collection_failure);
         failures.into_iter().next().map_or(Ok(deleted), Err)
     }
 

@@ -31,9 +31,7 @@ pub struct Point {
 pub struct Checked {
     /// The files of the point.
     pub files: usize,
-    /// Their size.
-    pub bytes: u64,
-    /// How much of that was read.
+    /// How much of them was read.
     pub read_bytes: u64,
     /// One for each file that is missing or damaged.
     pub faults: Vec<String>,
@@ -51,11 +49,6 @@ pub struct Unpacked {
 }
 
 impl Point {
-    /// The verified content of a file.
-    pub fn read(&self, file: &File) -> Stream {
-        self.files.read(file)
-    }
-
     /// Checks that every file is there with its size, and reads one of `shares`. Successive rounds read successive shares.
     ///
     /// # Errors
@@ -64,7 +57,6 @@ impl Point {
         let (present, mut checked) = (self.files.present().await?, Checked::default());
         for file in &self.index.files {
             checked.files += 1;
-            checked.bytes = checked.bytes.saturating_add(file.size());
             if !file.parts.iter().all(|part| self.files.has(&present, file, part)) {
                 checked.faults.push(format!("{}: it is missing or truncated", file.name));
                 continue;
@@ -117,8 +109,9 @@ impl Point {
         let unfinished = dir.join(".restoring");
         let write = async {
             make_dir(dir)?;
-            coracle_common::room::check(dir, file.size())?;
-            let (mut partial, mut pieces) = (PartialFile::create_async(&unfinished, None).await?, self.read(file));
+            let _grant = coracle_common::room::grant(&unfinished, file.size()).await?;
+            let (mut partial, mut pieces) =
+                (PartialFile::create_async(&unfinished, None).await?, self.files.read(file));
             while let Some(piece) = pieces.try_next().await? {
                 partial = partial.append_async(piece).await?;
             }

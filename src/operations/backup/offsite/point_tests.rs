@@ -201,6 +201,14 @@ async fn only_new_data_is_sent_and_everything_returns() {
 }
 
 #[tokio::test]
+async fn an_index_may_be_larger_than_other_responses() {
+    let (site, mut index) = (Site::new().await, Index::default());
+    index.omitted.push("x".repeat(9 << 20));
+    site.files().store(&copy(1, 1), &index, &site.contents, &[]).await.unwrap();
+    assert_eq!(site.point(&copy(1, 1)).await.index.omitted[0].len(), 9 << 20);
+}
+
+#[tokio::test]
 async fn a_key_that_may_only_write_sends_each_file_once() {
     let mut site = Site::new().await;
     site.push(b"first");
@@ -264,7 +272,9 @@ async fn an_upload_waits_for_a_collection_that_has_not_seen_its_index() {
     site.push(b"needed again");
     site.back_up(&site.files(), 1, 1).await.unwrap();
     let (plain, (files, storage)) = (site.files(), site.connect(usize::MAX, false));
-    let marker = format!("{}other.collecting", plain.points_folder());
+    // It belongs to a clone, which has the name of the server that uploads.
+    let clone = CopyName::parse(&copy(3, 1)).unwrap().owner;
+    let marker = format!("{}0.collecting", plain.marker_prefix("n2", Some(&clone)));
     plain.storage.write(&marker, vec![0]).await.unwrap();
     let collection = async {
         // By its third request, an upload that does not wait has listed the files.

@@ -36,6 +36,8 @@ pub(super) struct Record {
     pub(super) failure: Option<String>,
     /// Why the retention after the last scheduled upload failed.
     pub(super) prune_failure: Option<String>,
+    /// Why that retention was not allowed to delete the files that no point needs.
+    pub(super) collection_refusal: Option<String>,
     /// The oldest copies from before restores and resets, if that retention found too many.
     pub(super) surplus: Vec<String>,
     /// Deficiencies of the configuration.
@@ -177,6 +179,11 @@ impl Record {
                 "allow it to list, read and delete at the destination, or set snapshot-s3-retention to 0",
             ));
         }
+        if let (Some(refusal), None) = (&self.collection_refusal, &self.prune_failure) {
+            let what = format!("server {server} cannot delete the files of its old backups: {refusal}");
+            let remedy = "allow it to read and delete at the destination";
+            problems.push(Finding::coded(Code::OffsiteRetentionFailed, what, remedy).with_severity(Severity::Advice));
+        }
         if !self.surplus.is_empty() {
             let names = self.surplus.join(" ");
             problems.push(Finding::coded(
@@ -214,6 +221,13 @@ pub fn own_view(server: &Server) -> Option<OffsiteView> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_key_that_may_not_read_gets_only_advice() {
+        let record = Record { collection_refusal: Some("AccessDenied".into()), ..Record::default() };
+        let findings = record.view("n1", Timestamp::now()).problems;
+        assert_eq!(Vec::from_iter(findings.iter().map(Finding::is_problem)), [false]);
+    }
 
     #[test]
     fn a_copy_is_stale_when_its_successor_is_overdue() {

@@ -86,8 +86,7 @@ pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<Option<PathB
     }
     // A machine that was off at the scheduled time, or restarted with corrected settings, does not wait for the next one.
     let mut is_pending = record.next_due().is_some_and(|(due, _)| due < Timestamp::now() || record.failure.is_some());
-    let findings: Vec<Finding> = token_finding(offsite).into_iter().chain(disk_finding(offsite).await).collect();
-    record::update(server, move |record| record.warnings.extend(findings)).await;
+    Box::pin(note_warnings(task)).await;
     if !server.is_drill()
         && options.folder().is_some()
         && let Err(error) = offsite.prepare_folder().await
@@ -129,9 +128,18 @@ pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<Option<PathB
         if uploaded.is_ok() {
             retry.reset();
             is_paused = !clock::is_trusted();
+            Box::pin(note_warnings(task)).await;
             Box::pin(prune(offsite, task)).await;
         }
     }
+}
+
+/// It is repeated after each upload, because a share may have been unmounted or the token replaced.
+async fn note_warnings(Task { server, settings, offsite, .. }: &Task) {
+    let mut all = warnings(&settings.s3);
+    all.extend(token_finding(offsite));
+    all.extend(disk_finding(offsite).await);
+    record::update(server, move |record| record.warnings = all).await;
 }
 
 async fn prune(offsite: &Offsite, Task { server, settings, .. }: &Task) {

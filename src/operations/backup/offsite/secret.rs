@@ -67,6 +67,12 @@ impl Offsite {
         Ok(Secret { text, is_token: false })
     }
 
+    /// Whether the token seals copies, and has been replaced since this server's last one.
+    pub fn has_used_former_token(&self) -> bool {
+        let last = used_tokens(&self.contents.data_dir).into_iter().next();
+        last.is_some_and(|last| self.secret().is_ok_and(|secret| secret.is_token && secret.text != last))
+    }
+
     /// What the user has given for opening a copy. Each text may be a token.
     pub(super) fn given_secrets(&self) -> anyhow::Result<Vec<Secret>> {
         let configured =

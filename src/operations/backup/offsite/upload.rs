@@ -219,7 +219,7 @@ impl Offsite {
         };
         let mut failures = Vec::new();
         if !index.files.is_empty() {
-            folder.prepare(false).await?;
+            folder.accept().await?;
             failures = files.store(&name, &index, &self.contents, &[]).await?.failures;
         }
         let purged: Vec<String> = scanned.pushed.purged();

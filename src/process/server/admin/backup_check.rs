@@ -112,7 +112,7 @@ pub(super) async fn check(admin: &Admin, cause: Cause) -> anyhow::Result<Proof> 
 async fn follow_change(admin: &Admin, offsite: &Offsite, record: &Record, point: Option<Snapshot>) {
     let settings = &admin.settings.snapshots;
     if settings.schedule.is_some()
-        && record.outdates(point.and_then(|point| point.created.parse().ok()))
+        && (offsite.has_used_former_token() || record.outdates(point.and_then(|point| point.created.parse().ok())))
         && let Err(error) = offsite.take(&settings.name).await
     {
         tracing::warn!(error = format!("{error:#}"), "failed to take a recovery point with the new settings");
