@@ -1,12 +1,14 @@
 //! TLS towards clients: the ClientHello, and the choice of a certificate.
 
+use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use coracle_http::tls::{OwnCertificate, ServerStream, accept_after, certificates, client_verifier};
 use coracle_routes::table::{Certificate, Name};
 use coracle_routes::tls::Policy;
+use parking_lot::Mutex;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::{
@@ -20,9 +22,14 @@ use super::socket::Socket;
 
 /// Tiny records could stretch a ClientHello to many times its size.
 const MAX_HELLO: usize = 64 << 10;
+/// A loaded key and its chain take more memory than their PEM, and loading them again costs about as much as a handshake.
+const MAX_LOADED: usize = 1024;
 /// The protocol of TLS-ALPN-01 challenges (RFC 8737).
 pub(super) const ACME_PROTOCOL: &[u8] = b"acme-tls/1";
 pub(super) const HTTP_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1", b"http/1.0"];
+
+/// The identities whose key is loaded, the earliest first.
+static LOADED: Mutex<VecDeque<Weak<Identity>>> = Mutex::new(VecDeque::new());
 
 /// What the table prescribes for a handshake.
 pub(crate) struct Terms {
@@ -39,17 +46,18 @@ pub(crate) struct Session {
     pub client: ClientIdentity,
 }
 
-/// A certificate. Its key is loaded by the first handshake, so that a new table costs little.
+/// A certificate. Its key is loaded when a handshake needs it, so that a new table costs little.
 pub(crate) struct Identity {
     pem: Arc<Certificate>,
-    key: OnceLock<Option<Arc<CertifiedKey>>>,
+    /// The result of loading it. A failure stays, so that it is logged once.
+    key: Mutex<Option<Option<Arc<CertifiedKey>>>>,
     /// Read when a site has several certificates to choose from.
     leaf: OnceLock<Option<CertificateDer<'static>>>,
 }
 
 impl Identity {
     pub(crate) fn new(pem: Arc<Certificate>) -> Self {
-        Self { pem, key: OnceLock::new(), leaf: OnceLock::new() }
+        Self { pem, key: Mutex::new(None), leaf: OnceLock::new() }
     }
 
     pub(crate) fn is_self_signed(&self) -> bool {
@@ -62,31 +70,42 @@ impl Identity {
         parsed.is_some_and(|parsed| rustls::client::verify_server_name(&parsed, name).is_ok())
     }
 
-    fn key(&self) -> Option<&Arc<CertifiedKey>> {
-        let load = || {
-            let own = OwnCertificate::from_pem(&self.pem.chain, &self.pem.key);
-            let key = own.and_then(|own| own.certified(&coracle_http::tls::provider()));
-            let secret = &self.pem.secret;
-            key.inspect_err(|error| tracing::warn!(%secret, %error, "failed to load a certificate")).ok().map(Arc::new)
-        };
-        self.key.get_or_init(load).as_ref()
+    fn key(self: &Arc<Self>) -> Option<Arc<CertifiedKey>> {
+        let mut slot = self.key.lock();
+        if let Some(known) = &*slot {
+            return known.clone();
+        }
+        let own = OwnCertificate::from_pem(&self.pem.chain, &self.pem.key);
+        let key = own.and_then(|own| own.certified(&coracle_http::tls::provider()));
+        let secret = &self.pem.secret;
+        let key = key.inspect_err(|error| tracing::warn!(%secret, %error, "failed to load a certificate"));
+        let key = slot.insert(key.ok().map(Arc::new)).clone()?;
+        drop(slot);
+        let mut loaded = LOADED.lock();
+        if loaded.len() >= MAX_LOADED
+            && let Some(earliest) = loaded.pop_front().as_ref().and_then(Weak::upgrade)
+        {
+            *earliest.key.lock() = None;
+        }
+        loaded.push_back(Arc::downgrade(self));
+        Some(key)
     }
 }
 
 impl Terms {
     /// The first certificate that the client supports, preferring one that has the requested name. The node that holds a withheld
     /// key decides whether the client supports it.
-    fn choose(&self, hello: &ClientHello<'_>) -> Option<&Identity> {
+    fn choose(&self, hello: &ClientHello<'_>) -> Option<&Arc<Identity>> {
         let (identities, is_strict) = (&self.identities, self.policy.as_ref().is_some_and(|policy| policy.is_strict));
-        let can_sign = |key: &Arc<CertifiedKey>| key.key.choose_scheme(hello.signature_schemes()).is_some();
-        let all = identities.iter().map(Arc::as_ref);
-        let mut supported = all.filter(|it| it.pem.is_withheld() || it.key().is_some_and(can_sign));
+        let can_sign = |key: Arc<CertifiedKey>| key.key.choose_scheme(hello.signature_schemes()).is_some();
+        let is_supported = |it: &&Arc<Identity>| it.pem.is_withheld() || it.key().is_some_and(can_sign);
         let name = hello
             .server_name()
             .filter(|_| is_strict || identities.len() > 1)
             .and_then(|name| ServerName::try_from(name).ok());
-        name.and_then(|name| supported.clone().find(|identity| identity.has_name(&name)))
-            .or_else(|| supported.next().filter(|_| !is_strict))
+        // The name is compared first, so that a handshake does not load the keys of all other names.
+        name.and_then(|name| identities.iter().filter(|identity| identity.has_name(&name)).find(is_supported))
+            .or_else(|| identities.iter().find(is_supported).filter(|_| !is_strict))
     }
 
     /// The Secrets among which [`Self::choose`] chooses for a name, or with an empty one for all names.
@@ -209,7 +228,7 @@ impl TlsServer {
         terms: Terms,
         protocols: &[&[u8]],
     ) -> io::Result<(ServerStream, Session)> {
-        let key = terms.choose(&hello.accepted.client_hello()).and_then(Identity::key).cloned();
+        let key = terms.choose(&hello.accepted.client_hello()).and_then(Identity::key);
         let key = key.ok_or_else(|| io::Error::other("no certificate for the server name"))?;
         let mut config = self.config(&hello.accepted.client_hello(), terms.policy.as_deref())?;
         config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
@@ -244,4 +263,19 @@ fn restrict(usual: ServerConfig, policy: &Policy) -> Result<ServerConfig, rustls
     let listed = policy.protocols.as_ref().map(|names| names.iter().map(|name| name.as_bytes().to_vec()).collect());
     config.alpn_protocols = listed.unwrap_or(usual.alpn_protocols);
     Ok(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::support::certificate;
+
+    #[test]
+    fn the_earliest_key_is_unloaded_and_loads_again() {
+        let pem = certificate(&["a.test"]);
+        let all = Vec::from_iter((0..=MAX_LOADED).map(|_| Arc::new(Identity::new(pem.clone()))));
+        assert!(all.iter().all(|identity| identity.key().is_some()));
+        assert!(all[0].key.lock().is_none());
+        assert!(Arc::ptr_eq(&all[0].key().unwrap(), &all[0].key().unwrap()));
+    }
 }
