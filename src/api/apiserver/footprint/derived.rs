@@ -5,6 +5,7 @@
 //! in use now, since one write of another object can change that.
 
 use crate::kinds::resources::Resource;
+use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::scan;
 use std::collections::BTreeSet;
 
@@ -135,7 +136,7 @@ fn traefik_route(json: &str) -> u64 {
 fn definition(json: &str) -> u64 {
     // Equal patterns are compiled once, and generated schemas repeat a few of them hundreds of times.
     let values = json.split(r#""pattern":"#).skip(1).filter(|rest| rest.starts_with('"'));
-    let patterns = BTreeSet::from_iter(values.filter_map(|rest| rest.get(..scan::skip_value(rest.as_bytes(), 0)?)));
+    let patterns: BTreeSet<_> = values.filter_map(|rest| rest.get(..scan::skip_value(rest.as_bytes(), 0)?)).gather();
     PATTERN * patterns.len() as u64 + EXPRESSION * count(json, r#""rule":""#)
 }
 
