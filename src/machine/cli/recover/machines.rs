@@ -80,7 +80,7 @@ pub(super) fn print_commands(args: &RecoverArgs, client: &Client, machines: &[Ma
         let source = shell_word(&args.destination) + &String::from_iter(PRINTED_S3_FLAGS.into_iter().filter_map(flag));
         for Machine { name, .. } in servers {
             print_line(format_args!(
-                "  {name}: sudo coracle recover {source} --join {url} -- --node-name {name} --token {token}"
+                "  {name}: sudo ./coracle recover {source} --join {url} -- --node-name {name} --token {token}"
             ));
         }
     }

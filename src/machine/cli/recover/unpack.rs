@@ -144,6 +144,7 @@ fn adapt_settings(
     // Pods and local volumes are bound to the name. Of several servers, any may still be running.
     let is_named =
         configuration::intended_value(Role::Server, &args.flags, &process_environment, "node-name").is_some();
+    adapted.dropped.retain(|name| name != "node-name" || !is_named);
     if let [only] = coracle_raft::snapshot_head(&fetched.file)?.members.as_slice()
         && args.join.is_none()
     {

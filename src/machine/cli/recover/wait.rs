@@ -123,6 +123,9 @@ fn observe(args: &RecoverArgs, client: &Client) -> anyhow::Result<Observation> {
         Ok(())
     })?;
     let machines = machines::list(client)?;
+    if machines.iter().all(|machine| !machine.is_ready) {
+        volumes = volumes.map(|_| "they need a node, and none is ready".to_owned());
+    }
     Ok(Observation { unready: applications::unready(client, &machines)?, machines, volumes })
 }
 
