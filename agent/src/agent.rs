@@ -554,7 +554,6 @@ async fn import_images(puller: Arc<Puller>, agent_dir: PathBuf, findings: Findin
     }
 }
 
-/// Says on the node that its images leave too little room.
 /// Addresses of pods that did not outlive the last agent go back.
 async fn forget_lost_pods(network: &Network, runtime: &dyn Runtime) {
     // Without a list, no pod is known to be lost.

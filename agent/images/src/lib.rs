@@ -217,10 +217,13 @@ impl LocalImages {
 
     /// Removes unused images after a pull has exceeded the namespace's share, so that they do not keep the next attempt out.
     async fn conclude_pull(&self, namespace: &str) {
-        self.collector.note_arrivals();
-        let Some(shortage) = self.store.over_share.lock().remove(namespace) else { return };
         let (collector, namespace) = (self.collector.clone(), namespace.to_owned());
-        if let Err(error) = blocking(&self.store, move |_| collector.relieve(&namespace, shortage)).await {
+        let conclude = move |store: &ImageStore| {
+            collector.note_arrivals();
+            let shortage = store.over_share.lock().remove(&namespace);
+            shortage.map_or(Ok(0), |shortage| collector.relieve(&namespace, shortage))
+        };
+        if let Err(error) = blocking(&self.store, conclude).await {
             tracing::warn!(%error, "image garbage collection failed");
         }
     }

@@ -31,6 +31,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Runtimes end a pull that makes no progress themselves; this ends one in a runtime that hangs.
 const PULL_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 const ACCESS_FILE: &str = "cri-pulls.json";
+const PULLED_FILE: &str = "cri-pulled-images.json";
 
 pub(crate) struct RemoteImages {
     runtime: Arc<Remote>,
@@ -40,6 +41,8 @@ pub(crate) struct RemoteImages {
     thresholds: Thresholds,
     /// Who has pulled from each repository. Images of the others came without a pod, and are for all.
     access: Mutex<BTreeMap<String, Access>>,
+    /// The IDs of the images that pods have pulled. A runtime does not tell them from imported ones, which may be only copies.
+    pulled: Mutex<BTreeSet<String>>,
     pushed: PushedNames,
     /// When each image was first seen, or last pulled or used.
     last_used: Mutex<BTreeMap<String, Instant>>,
@@ -91,6 +94,7 @@ impl RemoteImages {
     ) -> Self {
         let access = Mutex::new(record::load(&runtime.options.agent_dir.join(ACCESS_FILE)).unwrap_or_default());
         Self {
+            pulled: Mutex::new(record::load(&runtime.options.agent_dir.join(PULLED_FILE)).unwrap_or_default()),
             pushed: PushedNames::load(&runtime.options.agent_dir),
             runtime,
             endpoint: Endpoint::images(socket),
@@ -111,6 +115,7 @@ impl RemoteImages {
         used.extend(sandbox_image.into_iter().flat_map(|name| [name.tagged(), name.digested()]).flatten());
         let mut last_used = self.last_used.lock();
         last_used.retain(|id, _| images.iter().any(|image| image.id == *id));
+        self.pulled.lock().retain(|id| images.iter().any(|image| image.id == *id));
         let mut unused = Vec::new();
         for image in images {
             let since = last_used.entry(image.id.clone()).or_insert_with(Instant::now);
@@ -136,6 +141,15 @@ impl RemoteImages {
         let is_needed = |name: &str| left.contains(name) || !gone.contains(name);
         // Earlier releases wrote entries under the names of gateways.
         self.change_access(|access| access.retain(|name, _| is_needed(Gateway::cluster_name(name).unwrap_or(name))))
+    }
+
+    fn note_pulled(&self, id: &str) {
+        let mut pulled = self.pulled.lock();
+        if pulled.insert(id.to_owned())
+            && let Err(error) = record::save(&self.runtime.options.agent_dir.join(PULLED_FILE), &*pulled)
+        {
+            tracing::warn!(%error, image = id, "failed to record that an image was pulled");
+        }
     }
 
     fn change_access<T>(&self, change: impl FnOnce(&mut BTreeMap<String, Access>) -> T) -> ImageResult<T> {
@@ -201,7 +215,8 @@ impl RemoteImages {
                             access.entry(name.name.clone()).or_default().record(of_pod);
                         }
                     })?;
-                    return self.status(&pulled.value).await?.ok_or_else(|| ImageError::NotFound(reference.to_owned()));
+                    let image = self.status(&pulled.value).await?.inspect(|image| self.note_pulled(&image.id));
+                    return image.ok_or_else(|| ImageError::NotFound(reference.to_owned()));
                 }
                 Err(error) => drop(first_error.get_or_insert(error.cause.to_string())),
             }
@@ -308,9 +323,9 @@ impl Images for RemoteImages {
             let disks: wire::ImageFsInfoResponse = self.endpoint.query("ImageFsInfo", &()).await.map_err(failed)?;
             let folder = disks.image_filesystems.into_iter().find_map(|disk| disk.mountpoint).unwrap_or_default();
             let images = self.list_unused().await?;
-            let access = self.access.lock();
+            let pulled = self.pulled.lock();
             let describe = |(since, image): (Instant, Image)| {
-                let is_pulled = repositories(&image).any(|name| access.contains_key(&name) || is_in_domain(&name));
+                let is_pulled = pulled.contains(&image.id) || image.repo_digests.iter().any(|name| is_in_domain(name));
                 Unused {
                     bytes: image.size,
                     is_imported: !is_pulled,

@@ -13,19 +13,15 @@ use coracle_common::room::{self, Amount, Goal, Item, Kind, Need};
 use coracle_common::routes;
 use coracle_host::events::EventType;
 use coracle_images::collect::{self, Unused};
-use coracle_runtime::{ContainerFilter, ContainerState, labels};
-use k8s_openapi::api::core::v1::Pod;
 
 use super::EvictionManager;
 use crate::context::Context;
-use crate::lifecycle::removed_images;
+use crate::lifecycle::{image_pins, removed_images};
 use crate::setup::files::load_durable;
 use crate::status::is_finished;
 
 const COLLECTION_INTERVAL: Duration = Duration::from_secs(300);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the pods of a node with an API may take to start again.
-pub(super) const BOOT_GRACE: Duration = Duration::from_secs(120);
 /// The inodes of an image are not counted, but estimated.
 const BYTES_PER_INODE: u64 = 16 << 10;
 
@@ -72,9 +68,7 @@ impl EvictionManager {
     /// The images on a disk that could go. Only a disk below its eviction threshold overrides the settings of the collection.
     pub(super) async fn images_on(&self, disk: &Path, reach: Kind) -> Vec<Item<'static>> {
         let is_urgent = reach > Kind::EXPENDABLE;
-        let is_possible = is_urgent || self.context.config.images.collection.is_enabled();
-        if !is_possible || ((is_urgent || self.context.config.contact.is_alone()) && self.may_need_unused_image().await)
-        {
+        if !is_urgent && !self.context.config.images.collection.is_enabled() {
             return Vec::new();
         }
         let Some((folder, mut unused)) = self.unused_images().await else { return Vec::new() };
@@ -128,6 +122,9 @@ impl EvictionManager {
                 unused.retain(|it| it.image.id != image.id);
             }
         }
+        if self.context.config.contact.is_alone() {
+            unused.retain(|it| !it.is_imported);
+        }
         let asked: Vec<String> = unused.iter().filter(|it| it.is_imported).flat_map(names).cloned().collect();
         let mut unnamed = BTreeSet::<String>::new();
         for chunk in asked.chunks(REMOVED_NAMES_MAX) {
@@ -140,22 +137,6 @@ impl EvictionManager {
         unused.retain(|it| !it.is_imported || names(it).all(|name| unnamed.contains(name)));
         unused
     }
-
-    /// After a boot, no container holds the image of a pod that has yet to start, and the registry may be unreachable.
-    pub(super) async fn may_need_unused_image(&self) -> bool {
-        if self.started.elapsed() > BOOT_GRACE && !self.context.config.contact.is_alone() {
-            return false;
-        }
-        let mut all = self.context.runtime.list_containers(&ContainerFilter::default()).await.unwrap_or_default();
-        all.retain(|one| one.state == ContainerState::Running);
-        let lacks_container = |pod: &Pod| {
-            let is_own = |uid: &String| uid == containers::uid(pod);
-            let own = || all.iter().filter(|one| one.labels.get(labels::POD_UID).is_some_and(is_own));
-            !is_finished(pod)
-                && containers::spec(pod).containers.iter().any(|it| own().all(|one| one.metadata.name != it.name))
-        };
-        load_durable(&self.context.volumes.pods_dir).any(|pod| lacks_container(&pod))
-    }
 }
 
 fn kind(unused: &Unused) -> Kind {
@@ -166,12 +147,16 @@ fn names(unused: &Unused) -> impl Iterator<Item = &String> {
     std::iter::once(&unused.image.id).chain(unused.image.names())
 }
 
-/// The images that the unfinished pods of the node name. This blocks.
+/// The images that the unfinished pods of the node name or have used. After a boot, no container holds them yet, and the registry
+/// may be unreachable. This blocks.
 fn images_of_pods(pods_dir: &Path) -> BTreeSet<String> {
     let mut images = BTreeSet::new();
     for pod in load_durable(pods_dir).filter(|pod| !is_finished(pod)) {
-        let all = containers::spec(&pod).containers.iter().chain(containers::init_containers(&pod));
-        images.extend(all.filter_map(|container| container.image.clone()));
+        images.extend(containers::containers(&pod).iter().filter_map(|found| found.container.image.clone()));
+        let volumes = containers::spec(&pod).volumes.iter().flatten();
+        images.extend(volumes.filter_map(|volume| volume.image.as_ref()?.reference.clone()));
+        // The tag of a pushed image may have moved.
+        images.extend(image_pins::load(&pods_dir.join(containers::uid(&pod))).into_values());
     }
     images
 }
@@ -185,4 +170,33 @@ async fn remove(context: &Context, id: &str) {
 async fn measure(folder: &Path) -> (u64, u64) {
     let folder = folder.to_owned();
     coracle_tasks::spawn_blocking(move || collect::disk(&folder)).await.unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::setup::files::save_durable;
+    use crate::testing::TestNode;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_images_of_a_cached_pod_stay_until_it_has_finished() {
+        let node = TestNode::without_manager();
+        let pods_dir = &node.context.volumes.pods_dir;
+        let needed = |phase: &str| {
+            let spec = json!({
+                "initContainers": [{"name": "i", "image": "init"}],
+                "containers": [{"name": "c", "image": "app"}],
+                "volumes": [{"name": "v", "image": {"reference": "model"}}],
+            });
+            let pod = json!({"metadata": {"name": "p", "uid": "p"}, "spec": spec, "status": {"phase": phase}});
+            let pod = serde_json::from_value(pod).unwrap();
+            save_durable(pods_dir, &pod).unwrap();
+            image_pins::save(&node.context.pod_dir(&pod), &pod, "app".to_owned(), "app@sha256:1");
+            Vec::from_iter(images_of_pods(pods_dir))
+        };
+        assert_eq!(needed("Pending"), ["app", "app@sha256:1", "init", "model"]);
+        assert!(needed("Succeeded").is_empty());
+    }
 }

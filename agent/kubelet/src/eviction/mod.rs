@@ -73,20 +73,12 @@ pub struct EvictionManager {
     ceiling: Option<Arc<Ceiling>>,
     /// For bytes and for inodes.
     writers: Arc<parking_lot::Mutex<[benefit::Writers; 2]>>,
-    started: Instant,
 }
 
 impl EvictionManager {
     /// Nothing was measured yet.
     pub fn new(context: Arc<Context>, statuses: PodStatuses, thresholds: Thresholds, ceiling: Option<Ceiling>) -> Self {
-        Self {
-            context,
-            statuses,
-            thresholds,
-            ceiling: ceiling.map(Arc::new),
-            writers: Arc::default(),
-            started: Instant::now(),
-        }
+        Self { context, statuses, thresholds, ceiling: ceiling.map(Arc::new), writers: Arc::default() }
     }
 
     /// Runs until the agent stops. Measuring what pods store may take long: the node does not wait for it.
@@ -379,20 +371,5 @@ mod tests {
         evict().await;
         context.config.contact.set_alone(false);
         node.until("evicted", |node| reason(node, "p").as_deref() == Some("Evicted")).await;
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn images_stay_for_a_cached_pod_after_a_start_and_without_the_api() {
-        let node = TestNode::without_manager();
-        let manager = manager(&node);
-        assert!(!manager.may_need_unused_image().await);
-        let pod = json!({"metadata": {"name": "p", "uid": "p"}, "spec": {"containers": [{"name": "c"}]}});
-        crate::setup::files::save_durable(&node.context.volumes.pods_dir, &serde_json::from_value(pod).unwrap())
-            .unwrap();
-        assert!(manager.may_need_unused_image().await);
-        tokio::time::sleep(2 * images::BOOT_GRACE).await;
-        assert!(!manager.may_need_unused_image().await);
-        node.context.config.contact.set_alone(true);
-        assert!(manager.may_need_unused_image().await);
     }
 }

@@ -17,13 +17,13 @@ pub(super) fn key(container: &Container) -> String {
 }
 
 /// `name@digest` by [`key`]. Without a readable file, the pod is checked like a new one.
-pub(super) fn load(pod_dir: &Path) -> BTreeMap<String, String> {
+pub(crate) fn load(pod_dir: &Path) -> BTreeMap<String, String> {
     let text = std::fs::read(pod_dir.join(FILE)).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
 /// Records one digest, and drops those of names that the pod no longer has.
-pub(super) fn save(pod_dir: &Path, pod: &Pod, key: String, digested: &str) {
+pub(crate) fn save(pod_dir: &Path, pod: &Pod, key: String, digested: &str) {
     let before = load(pod_dir);
     let mut pins = before.clone();
     pins.retain(|known, _| names_image(pod, known.trim_end_matches(ALWAYS)));

@@ -20,7 +20,7 @@
 
 pub mod backoff;
 pub mod hooks;
-mod image_pins;
+pub(crate) mod image_pins;
 pub mod image_pull;
 pub mod observed;
 pub mod plan;
