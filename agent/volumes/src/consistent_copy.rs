@@ -97,6 +97,8 @@ pub(crate) struct Pace<'a> {
     checked: Option<Progress>,
     /// The room for the rest of the pass.
     grant: Option<Grant>,
+    /// Pods are frozen, and must not wait while room is reclaimed.
+    is_paused: bool,
     synced: u64,
     /// Spent on syncs, which the last pass does not make.
     waited: Duration,
@@ -105,15 +107,20 @@ pub(crate) struct Pace<'a> {
 impl Node {
     /// Fails unless `bytes` more fit above the eviction threshold of the disk that has the target's parent.
     pub(crate) fn check_room(&self, target: &Path, bytes: u64) -> Result<(), Failure> {
-        self.grant(target, bytes).map(drop)
+        self.grant(target, bytes, false).map(drop)
     }
 
-    fn grant(&self, target: &Path, bytes: u64) -> Result<Grant, Failure> {
+    fn grant(&self, target: &Path, bytes: u64, is_paused: bool) -> Result<Grant, Failure> {
         let folder = target.with_file_name("");
         let (kept_bytes, kept_inodes) = (self.reserve)(&usage::of_file_system(&folder)?);
         let needed = Amount { bytes: bytes.saturating_add(2 * ROOM_STEP.0), inodes: 2 * ROOM_STEP.1 };
         let purpose = Purpose::Copy(Amount { bytes: kept_bytes, inodes: kept_inodes });
-        purpose.grant_blocking(&folder, needed).map_err(|refusal| {
+        let granted = purpose.try_grant(&folder, needed).or_else(|refusal| {
+            // Below its threshold, the node waits for copies to end, and holds the turn that reclaiming needs.
+            let is_short = refusal.kept.minus(refusal.available) != Amount::default();
+            if is_paused || is_short { Err(refusal) } else { purpose.grant_blocking(&folder, needed) }
+        });
+        granted.map_err(|refusal| {
             let spare = refusal.available.minus(refusal.kept);
             match refusal.lack.bytes {
                 0 => Failure::NoRoom { needed: needed.inodes, spare: spare.inodes, unit: "inodes" },
@@ -255,7 +262,7 @@ impl Order<'_> {
         let mut frozen = frozen.map_err(|error| check_pause().err().unwrap_or(Failure::Freeze(error)))?;
         pause.arm(frozen.as_mut().and_then(|frozen| frozen.take_switch()));
         let copied = copiers.iter_mut().zip(self.pairs).try_for_each(|(copier, (_, target))| {
-            let mut pace = Pace::new(self.node, target);
+            let mut pace = Pace { is_paused: is_used, ..Pace::new(self.node, target) };
             let check =
                 |progress| check_pause().and_then(|()| self.report(99)).and_then(|()| pace.check_room(progress, 0));
             metered(|check| copier.finish(check), check).map(drop)
@@ -284,7 +291,7 @@ impl Order<'_> {
 
 impl<'a> Pace<'a> {
     pub fn new(node: &'a Node, target: &'a Path) -> Self {
-        Self { node, target, checked: None, grant: None, synced: 0, waited: Duration::ZERO }
+        Self { node, target, checked: None, grant: None, is_paused: false, synced: 0, waited: Duration::ZERO }
     }
 
     /// `rest`: the bytes that are still to be written.
@@ -299,7 +306,7 @@ impl<'a> Pace<'a> {
         }
         self.checked = Some(progress);
         drop(self.grant.take());
-        self.grant = Some(self.node.grant(self.target, rest)?);
+        self.grant = Some(self.node.grant(self.target, rest, self.is_paused)?);
         Ok(())
     }
 

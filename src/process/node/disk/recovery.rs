@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use coracle_common::findings::{Code, Finding};
 use coracle_common::instance::Instance;
-use coracle_common::room::{self, Amount, Goal, Kind, Need, Outcome};
+use coracle_common::room::{self, Amount, Goal, Kind, Need};
 use coracle_kubelet::eviction::benefit::least_gain;
 use coracle_kubelet::eviction::pod_files::PodFiles;
 use coracle_kubelet::eviction::signals::{Resource, Shortage};
@@ -176,15 +176,22 @@ impl Disk {
 
     /// Returns whether that has made room.
     fn purge_deleted(&self, fault: Fault, wanted: u64) -> bool {
-        let items = Arc::new(DeletedVolumes::load(&self.data_dir.join("agent"))).items(&self.data_dir, false);
-        let has_any = !items.is_empty();
+        let mut items = Arc::new(DeletedVolumes::load(&self.data_dir.join("agent"))).items(&self.data_dir, false);
+        if items.is_empty() {
+            return false;
+        }
         let wanted =
             Amount { bytes: wanted, inodes: if fault == Fault::NoInodes { room::SIGNIFICANT.inodes } else { 0 } };
-        let reclaim =
-            room::reclaim(&self.data_dir, Need { wanted, reach: Kind::DeletedVolume, goal: Goal::Whole }, items);
-        has_any
-            && tokio::runtime::Handle::current().block_on(reclaim) == Outcome::Relieved
-            && probe::fault(&self.data_dir, wanted.bytes).is_none()
+        // Freed blocks first refill what is reserved for root. The store can use them, although they do not show as available.
+        let mut rest = wanted;
+        items.retain(|item| {
+            let before = rest;
+            rest = rest.minus(item.size);
+            rest != before
+        });
+        let need = Need { wanted, reach: Kind::DeletedVolume, goal: Goal::Whole };
+        tokio::runtime::Handle::current().block_on(room::reclaim(&self.data_dir, need, items));
+        probe::fault(&self.data_dir, wanted.bytes).is_none()
     }
 
     fn release(&self, pods: &PodFiles, shortage: Option<Shortage>, fault: Fault, wanted: u64) -> bool {
