@@ -53,7 +53,7 @@ pub enum Command {
     Node(super::machines::NodeCommandArgs),
     /// Create, list, delete and rotate join tokens
     Token(super::token::TokenArgs),
-    /// Back up the whole cluster now, with its volumes, images and settings, or check the last backup
+    /// Back up the whole cluster now, or check the last backup
     Backup(super::backup::BackupArgs),
     /// Save, list, prune, delete and restore snapshots of the cluster's state, locally and in S3
     #[command(alias = "etcd-snapshot")]
