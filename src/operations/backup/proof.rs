@@ -16,6 +16,8 @@ pub const INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// After a check that has not passed. It doubles to about a day, because each check downloads the point.
 const RETRY_DELAY: SignedDuration = SignedDuration::from_mins(10);
 const MAX_DOUBLINGS: u32 = 7;
+/// Attempts at a first proof that read every file. A point that stays incomplete must not be downloaded whole each day.
+const FULL_ATTEMPTS: u32 = 3;
 
 /// Why a check has not passed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +71,11 @@ impl Record {
             other => Record { fingerprint, changed: other.map(|_| now), ..Record::default() },
         };
         Record { attempted: now, misses: record.misses.saturating_add(1), ..record }
+    }
+
+    /// Whether the check that has begun must read every file. After a failure, a share could miss the damage and clear it.
+    pub fn needs_all_files(&self) -> bool {
+        matches!(self.fault, Some(Fault::Failed(_))) || (self.passed.is_none() && self.misses <= FULL_ATTEMPTS)
     }
 
     #[must_use]
@@ -127,6 +134,20 @@ mod tests {
         assert_eq!(record.fault, Some(Fault::Failed("damaged".into())), "only a check that ends clears it");
         let record = record.end(None, minute(now));
         assert_eq!((record.misses, record.fault, record.passed), (0, None, Some(minute(now))));
+    }
+
+    #[test]
+    fn only_a_check_of_all_files_gives_the_first_proof_or_clears_a_failure() {
+        let next = |last| Record::begin(last, "a".into(), minute(2));
+        let mut incomplete = next(None);
+        assert!(incomplete.needs_all_files());
+        assert!(!next(Some(passed())).needs_all_files());
+        let failed = next(Some(passed())).end(Some(Fault::Failed("damaged".into())), minute(2));
+        assert!(next(Some(failed)).needs_all_files());
+        for _ in 0..FULL_ATTEMPTS {
+            incomplete = next(Some(incomplete.end(Some(Fault::Unproven("incomplete".into())), minute(2))));
+        }
+        assert!(!incomplete.needs_all_files());
     }
 
     #[test]

@@ -93,7 +93,7 @@ pub(super) async fn check(admin: &Admin, cause: Cause) -> anyhow::Result<Proof> 
         let point = coverage::newest_point(cluster, &destination).await;
         Box::pin(follow_change(admin, &offsite, &record, point)).await;
     }
-    let shares = if cause == Cause::Schedule && record.passed.is_some() { SHARES } else { 1 };
+    let shares = if cause == Cause::Command || record.needs_all_files() { 1 } else { SHARES };
     let result = match coverage::newest_point(cluster, &destination).await {
         Some(point) => Box::pin(open(admin, &offsite, &point, shares)).await,
         None => Err(Incomplete::NoPoint.into()),
