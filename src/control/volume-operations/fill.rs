@@ -176,6 +176,14 @@ impl Run {
             Err(Failure::NoBackup(NoBackup::None(_))) if source == claim && *choice == Choice::Newest => None,
             chosen => Some(chosen?),
         };
+        // Tenants cause fills, and an `fsGroup` on the new volume would open files that their pods cannot read on the host.
+        if self.name.starts_with("fill-") && backup.as_ref().is_some_and(|backup| backup.mount_point.is_some()) {
+            return Err(Failure::Claim(format!(
+                "only an administrator restores the backup of a local or hostPath volume: delete this claim, and run \
+                 `coracle volume restore {source} --as {}`",
+                claim.name
+            )));
+        }
         if source == claim && *choice == Choice::Newest {
             let listing = all.as_deref().unwrap_or_default();
             if let Some(objection) = Box::pin(cluster.objection(claim, backup.as_ref(), listing)).await? {

@@ -15,6 +15,7 @@ use serde_json::json;
 use crate::cluster::{Cluster, Failure, Outcome};
 use crate::record::{NAMESPACE, STATE, State};
 use crate::refusal::Refusal;
+use crate::unclaimed::UNCLAIMED;
 
 pub(crate) const SECRET: &str = "repository";
 /// Its keys beside the names of environment variables.
@@ -111,9 +112,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Removes the credentials once backups are ended on purpose.
+    /// Removes the credentials once backups are ended on purpose. No claim waits for a backup afterwards.
     pub async fn forget_repository(&self) -> Outcome {
-        for (resource, name) in [(&SECRETS, SECRET), (&CONFIG_MAPS, STATE)] {
+        for (resource, name) in [(&SECRETS, SECRET), (&CONFIG_MAPS, STATE), (&CONFIG_MAPS, UNCLAIMED)] {
             self.api.delete_with(resource, &Key::new(NAMESPACE, name), "", &json!({})).await?;
         }
         Ok(())

@@ -232,7 +232,10 @@ impl Run {
     async fn search_once(&self, node: &str, since: Timestamp) -> Outcome {
         let cluster = &self.cluster;
         let all = if self.has_no_repository(node).await? { Vec::new() } else { self.list_whole(node).await? };
-        let mut present = BTreeSet::from_iter(cluster.all_volumes().filter_map(|it| it.request.metadata.uid));
+        // If the snapshot knows no backup of a host's folder, pods may have begun on the empty one of a new machine.
+        let has_its_disks = cluster.situation.recovery.as_ref().is_some_and(|it| !it.is_new_machine);
+        let guarded = cluster.all_volumes().filter(|it| has_its_disks || !it.is_host || it.data_seen().is_some());
+        let mut present = BTreeSet::from_iter(guarded.filter_map(|it| it.request.metadata.uid));
         let namespaces = BTreeSet::from_iter(all.iter().map(|backup| &backup.claim.namespace));
         present.extend(namespaces.into_iter().filter_map(|name| cluster.namespace_uid(name).ok()));
         let found = find(&all, &cluster.namespace_uid("kube-system")?, since, &present);
@@ -245,7 +248,10 @@ impl Run {
         if cluster.state().await?.node.is_some() {
             return Ok(false);
         }
-        let Some(folder) = access.folder() else { return Ok(cluster.host.lacks_bucket_repository().await) };
+        let Some(folder) = access.folder() else {
+            // Without the setting, this server's bucket may be another than that of the repository.
+            return Ok(cluster.settings.is_enabled() && cluster.host.lacks_bucket_repository().await);
+        };
         cluster.inspect_repository(folder, node).await?;
         let config = Place { base: folder.trim_end_matches('/').to_owned(), folder: "config".to_owned() };
         Ok(!cluster.inspect(node, config).await?.exists)

@@ -68,6 +68,12 @@ fn the_folders_of_a_host_are_backed_up_on_request_and_return_only_to_their_disks
     let said = site.volume("backup");
     assert_eq!(said.matches("is consistent").count(), 2, "{said}");
     assert!(said.contains("default/share is not backed up"), "{said}");
+    let mut copy = claim("default", "copy");
+    copy["metadata"]["annotations"] = json!({"volume.kubernetes.io/selected-node": "s1"});
+    copy["spec"]["dataSourceRef"] = json!({"apiGroup": "coracle.io", "kind": "VolumeBackup", "name": "media"});
+    site.cluster.apply(0, &copy.to_string());
+    site.await_event("copy", "only an administrator restores");
+    site.kubectl("delete pvc/copy");
     site.refuses("restore db media", "its files cannot be set aside");
     fs::write(media.join("note"), "newer").unwrap();
     site.volume("restore media --force");

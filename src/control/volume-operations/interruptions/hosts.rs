@@ -16,7 +16,7 @@ use crate::volume::WANTED;
 const RECOVERY: Order = Order::Recover { is_new_machine: true, wait_seconds: 5, gives_up_nodes: false };
 
 impl World {
-    fn with_host_volumes(mut self) -> Self {
+    pub fn with_host_volumes(mut self) -> Self {
         for name in CLAIMS {
             let own = json!({"pv.kubernetes.io/provisioned-by": null, NODE: "n1", DATA_SEEN: "1"});
             self.store.merge(

@@ -1,6 +1,7 @@
 //! The backups that a restored snapshot lacks are listed until they are restored.
 
 use coracle_interruptions::{Trial, interrupt_everywhere};
+use coracle_volume_types::DATA_SEEN;
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -36,4 +37,20 @@ fn the_search_and_the_restore_of_its_result_outlast_every_interruption() {
         trial.require(record(&site.0.lock()).is_none(), "a restored backup is still listed");
     }
     interrupt_everywhere(&READS, run);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backup_of_a_hosts_folder_is_listed_if_the_snapshot_knows_none() {
+    let mut world = World::running().with_host_volumes();
+    for tag in &mut world.snapshots.0[0].tags {
+        *tag = tag.replace("earlier-", "");
+    }
+    let unseen = json!({"metadata": {"annotations": {DATA_SEEN: null}}});
+    world.store.merge("persistentvolumes", "", &format!("pvc-{}", CLAIMS[0]), &unseen);
+    let due = Unclaimed { since: Some(Timestamp::UNIX_EPOCH), ..Unclaimed::default() };
+    world.store.merge("configmaps", NAMESPACE, UNCLAIMED, &json!({"data": due.data()}));
+    let site = Site::unscheduled(world);
+    assert!(site.reaches(|world| record(world).is_none_or(|it| it.since.is_none())).await);
+    let entries = record(&site.0.lock()).unwrap_or_default().entries;
+    assert_eq!(entries.iter().map(|entry| entry.claim.name.as_str()).collect::<Vec<_>>(), [CLAIMS[0]]);
 }
