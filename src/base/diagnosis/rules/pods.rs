@@ -141,7 +141,8 @@ impl<'a> Subject<'_, 'a> {
     fn claims(&self, faults: &mut Faults<'a>) -> Option<FaultId> {
         let cluster = self.cluster;
         for claim in cluster.claims_of(self.pod) {
-            if let Some(fault) = faults.of(claim) {
+            // A volume that cannot grow is still mounted, so the pod waits for another reason.
+            if let Some(fault) = faults.of(claim).filter(|fault| faults.get(*fault).code != Code::ClaimResizeFailing) {
                 return Some(fault);
             }
             if cluster.age(&self.pod.metadata) > SETTLED && cluster.is_missing(claim) {

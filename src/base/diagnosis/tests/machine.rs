@@ -108,6 +108,18 @@ fn a_missing_volume_is_a_problem_without_a_pod_and_its_command_fits_its_backups(
 }
 
 #[test]
+fn a_claim_that_cannot_grow_does_not_hide_why_its_pod_waits() {
+    let mut world = limited();
+    world.container("web-0", "Pending", json!({"state": {"waiting": {"reason": "InvalidImageName"}}}));
+    let cause = world.found().remove(0);
+    let failure = super::condition("ControllerResizeError", "True", "Infeasible", "");
+    world.set(Kind::PersistentVolumeClaim, "data", json!({"status": {"conditions": [failure]}}));
+    let found = world.found();
+    assert!(found.contains(&cause), "{found:?}");
+    assert!(found.contains(&"claim-resize-failing PersistentVolumeClaim/data".to_owned()), "{found:?}");
+}
+
+#[test]
 fn a_full_volume_of_the_pod_is_advice_unless_the_pod_fails() {
     for medium in ["memory", "sharedMemory"] {
         assert_eq!(found(&limited(), "volumes", json!({"medium": medium})), ["advice pod-volume-full Deployment/web"]);
