@@ -93,6 +93,8 @@ fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
         Checked::Agent(settings) => runtime.block_on(coracle_node::run(*settings)),
     };
     let outcome = outcome.or_else(|error| runtime.block_on(disk.restart_after(error)));
+    // A drop would wait for ever for a thread that hangs on the dead mount of a volume.
+    runtime.shutdown_timeout(std::time::Duration::from_secs(20));
     outcome.map(|()| ExitCode::SUCCESS).map_err(|error| configuration.locate(&error))
 }
 
