@@ -372,7 +372,7 @@ const storage = {
   },
   "volume-node": {
     source: "common: the volume is on one node, and the pod selects another",
-    objects: [volume({ local: { path: "/nonexistent" }, nodeAffinity: { required: nodeTerms("kubernetes.io/hostname", "a1") } }), claim({ storageClassName: NAMESPACE }), usingClaim(onNode("s1"))],
+    objects: [volume({ local: { path: "/srv" }, nodeAffinity: { required: nodeTerms("kubernetes.io/hostname", "a1") } }), claim({ storageClassName: NAMESPACE }), usingClaim(onNode("s1"))],
     first: ["unschedulable", WEB, /volume/i],
   },
 };
