@@ -2,12 +2,15 @@
 
 use coracle_common::evidence::volume::NodeVolume;
 
+use crate::inventory::Records;
+use crate::record::{Operation, Order, Status};
 use crate::volume::Volume;
 
 impl Volume {
     /// `None` while an operation holds the volume, since its folder is then exchanged or on its way to another node.
-    pub fn expectation(&self) -> Option<NodeVolume> {
-        if self.holder().is_some() {
+    /// The same goes for one that is left to a recovery: its data may be elsewhere, and newer than any backup.
+    pub fn expectation(&self, records: &Records) -> Option<NodeVolume> {
+        if self.holder().is_some() || records.operations.iter().any(|operation| self.is_left_to(operation)) {
             return None;
         }
         let host_path = self.object.spec.as_ref()?.host_path.as_ref();
@@ -17,6 +20,7 @@ impl Volume {
         Some(NodeVolume {
             namespace: self.claim.namespace.clone(),
             claim: self.claim.name.clone(),
+            revision: self.request.metadata.resource_version.as_ref().and_then(|it| it.parse().ok()).unwrap_or(0),
             volume: self.name().to_owned(),
             node: self.site.node.clone(),
             path: self.path(),
@@ -28,6 +32,15 @@ impl Volume {
             ..NodeVolume::default()
         })
     }
+
+    /// Whether the operation is a recovery that still looks for the data, or whose own finding says where that is.
+    fn is_left_to(&self, operation: &Operation) -> bool {
+        let Status { pending, stranded, unrestored, .. } = &operation.status;
+        let is_sought = !operation.is_finished() && pending.as_ref().is_none_or(|all| all.contains(&self.claim));
+        let is_stranded = stranded.iter().any(|it| it.claim == self.claim && it.uid == self.request.metadata.uid)
+            && unrestored.iter().any(|(claim, last)| *claim == self.claim && last.as_deref() == self.switched_by());
+        matches!(operation.order, Order::Recover { .. }) && (is_sought || is_stranded)
+    }
 }
 
 #[cfg(test)]
@@ -35,12 +48,31 @@ mod tests {
     use coracle_apimachinery::volume::HELD_BY;
     use serde_json::json;
 
-    use crate::testing::volume;
-    use crate::volume::Volume;
+    use super::*;
+    use crate::record::{Phase, Stranded, Whereabouts};
+    use crate::testing::{at, claim, volume};
+
+    #[test]
+    fn a_volume_is_not_missing_while_a_recovery_seeks_it_or_knows_of_newer_data() {
+        let is_expected = |status: Status| {
+            let order = Order::Recover { is_new_machine: false, wait_seconds: 5, gives_up_nodes: false };
+            let operation = Operation { name: String::new(), uid: String::new(), order, status };
+            let records = Records { operations: vec![operation], ..Records::default() };
+            volume("data", &json!({}), &json!({})).expectation(&records).is_some()
+        };
+        assert!(!is_expected(Status::default()));
+        assert!(!is_expected(Status { pending: Some(vec![claim()]), ..Status::default() }));
+        assert!(is_expected(Status { pending: Some(Vec::new()), ..Status::default() }));
+        let failed = Status { phase: Phase::Failed, unrestored: vec![(claim(), None)], ..Status::default() };
+        assert!(is_expected(failed.clone()));
+        let data = Whereabouts::Deleted { id: "1".into(), node: "n1".into(), until: at("2026-01-02T00:00:00Z") };
+        let stranded = vec![Stranded { claim: claim(), uid: Some("data".into()), data }];
+        assert!(!is_expected(Status { stranded, ..failed }));
+    }
 
     #[test]
     fn a_folder_must_exist_unless_it_is_held_or_its_first_pod_creates_it() {
-        let is_required = |volume: Volume| volume.expectation().map(|it| !it.is_created_on_use);
+        let is_required = |volume: Volume| volume.expectation(&Records::default()).map(|it| !it.is_created_on_use);
         let mut provisioned = volume("data", &json!({}), &json!({}));
         assert_eq!(is_required(provisioned.clone()), Some(true));
         assert_eq!(is_required(Volume { is_host: true, ..provisioned.clone() }), Some(false));

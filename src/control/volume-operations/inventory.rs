@@ -112,7 +112,8 @@ pub fn claims<E>(scan: Scan<'_, E>, namespace: &str) -> Result<Claims, E> {
         let PersistentVolumeClaim { metadata, spec, .. } = item.decode()?;
         let name = spec.and_then(|spec| spec.volume_name).unwrap_or_default();
         let claim = Claim { namespace: item.namespace.to_owned(), name: item.name.to_owned() };
-        let request = PersistentVolumeClaim { metadata: reduced(metadata), ..PersistentVolumeClaim::default() };
+        let metadata = ObjectMeta { resource_version: Some(item.revision.to_string()), ..reduced(metadata) };
+        let request = PersistentVolumeClaim { metadata, ..PersistentVolumeClaim::default() };
         let object =
             unpaired.remove(&(name, claim.namespace.clone(), claim.name.clone())).unwrap_or(Err(Reason::Unbound));
         let volume = object.and_then(|object| Volume::new(*object, request.clone()).ok_or(Reason::Unbound));

@@ -17,7 +17,6 @@ use coracle_status::evidence::{self, ServerRequest};
 use coracle_status::network::Probes;
 use coracle_storage::objects::Objects;
 use coracle_volume_operations::inventory::{self, Visitor};
-use coracle_volume_operations::volume::Volume;
 use futures::FutureExt;
 use http::{Response, StatusCode};
 
@@ -50,7 +49,8 @@ fn node_volumes(objects: &Objects) -> Option<Vec<NodeVolume>> {
     let scan = |kind: &Resource, namespace: &str, visit: Visitor<'_>| {
         objects.scan_of(kind, namespace).raw(visit).map(Partial::skip_unreadable)
     };
-    Some(inventory::volumes(&scan, "").ok()?.iter().filter_map(Volume::expectation).collect())
+    let records = inventory::records(&scan).ok()?;
+    Some(inventory::volumes(&scan, "").ok()?.iter().filter_map(|volume| volume.expectation(&records)).collect())
 }
 
 async fn of_server(admin: Arc<Admin>, id: u64) -> Result<Evidence, CallError> {

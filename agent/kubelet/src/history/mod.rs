@@ -25,10 +25,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_common::history::{Figures, History, PERIODS};
+use coracle_common::history::{History, PERIODS};
 use coracle_common::query::Query;
 use coracle_volumes::Usage;
-use coracle_volumes::sizes::Measured;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
@@ -84,16 +83,6 @@ impl Recorder {
     pub fn note_claim(&self, pod: &Pod, claim: &str, usage: &Usage) {
         let observation = Observation::of_pod(pod, CLAIM, claim, fill(usage));
         self.claims.lock().insert((observation.namespace.clone(), claim.to_owned()), observation);
-    }
-
-    /// Includes the size of a claim's folder in the next sample, if it is known.
-    pub fn note_folder(&self, folder: &Measured) {
-        let Some(size) = folder.size else { return };
-        let capacity_kib = folder.requested.unwrap_or(0) >> 10;
-        let figures = Figures { used_kib: size.bytes >> 10, capacity_kib, ..Figures::default() };
-        let (namespace, object) = (folder.namespace.clone(), format!("{CLAIM}/{}", folder.claim));
-        let key = (namespace.clone(), folder.claim.clone());
-        self.claims.lock().insert(key, Observation { namespace, object, revision: None, figures });
     }
 
     /// The response to a server, in JSON. It is empty if the work has panicked.

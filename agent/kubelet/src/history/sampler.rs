@@ -10,6 +10,7 @@ use coracle_common::evidence::responses::Responses;
 use coracle_common::history::{Figures, NODE};
 use coracle_common::pod::{containers, workload};
 use coracle_volumes::Usage as Space;
+use coracle_volumes::sizes::{Measured, Sizes};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio_util::sync::CancellationToken;
@@ -34,7 +35,7 @@ const OBJECT_MAX: usize = 320;
 pub(super) struct Observation {
     pub namespace: String,
     pub object: String,
-    /// The revision of the pod behind it, if there is one.
+    /// The revision of the pod or claim behind it, if there is one.
     pub revision: Option<u64>,
     pub figures: Figures,
 }
@@ -46,6 +47,14 @@ impl Observation {
         let revision = if containers::is_static(pod) { None } else { revision };
         let namespace = containers::namespace(pod).to_owned();
         Self { namespace, object: format!("{kind}/{name}"), revision, figures }
+    }
+
+    /// `None` unless the folder has a claim and a known size.
+    fn of_folder(folder: Measured) -> Option<Self> {
+        let Measured { namespace, claim, revision, requested, size, is_bound, .. } = folder;
+        let used_kib = size.filter(|_| is_bound)?.bytes >> 10;
+        let figures = Figures { used_kib, capacity_kib: requested.unwrap_or(0) >> 10, ..Figures::default() };
+        Some(Self { namespace, object: format!("{}/{claim}", super::CLAIM), revision, figures })
     }
 }
 
@@ -94,6 +103,7 @@ async fn follow(context: &Arc<Context>, statuses: &PodStatuses, usage: &Usage, i
             continue;
         }
         observations.extend(std::mem::take(&mut *context.history.claims.lock()).into_values());
+        observations.extend(Sizes::global().all().into_iter().filter_map(Observation::of_folder));
         if earlier.is_some_and(|(_, then)| !then.is_same_period(&moment)) {
             let pods = statuses.read();
             sampler.namespaces.prune(|name| pods.values().any(|one| containers::namespace(&one.pod) == name));

@@ -1,6 +1,6 @@
 //! Measures the volumes of all pods periodically, so that no diagnosis waits for a file system.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,24 +46,29 @@ pub async fn watch(context: Arc<Context>, statuses: PodStatuses) {
 }
 
 async fn watch_file_systems(context: &Context, statuses: &PodStatuses) {
+    let mut mounted = BTreeSet::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
         let pods: Vec<_> = statuses.read().values().map(|published| published.pod.clone()).collect();
         let mut full = Vec::new();
         let mut folders = Sizes::global().all();
         folders.retain(|folder| folder.is_bound);
-        for folder in &folders {
-            context.history.note_folder(folder);
-        }
+        let earlier = std::mem::take(&mut mounted);
         for pod in pods {
             let claims = tokio::time::timeout(TIMEOUT, of_claims(context, &pod)).await.unwrap_or_default();
             for (claim, usage) in &claims {
                 let folder =
                     folders.iter().find(|it| it.claim == *claim && it.namespace == containers::namespace(&pod));
-                // Only its file system describes a volume that is never walked.
-                if folder.is_none_or(|folder| folder.presence == Presence::Exists && folder.device.is_none()) {
+                let key = (containers::uid(&pod).to_owned(), claim.clone());
+                // Only its file system describes a volume that is never walked. The folder of a new mount may not be known yet.
+                let is_unwalked = match folder {
+                    Some(folder) => folder.presence == Presence::Exists && folder.device.is_none(),
+                    None => earlier.contains(&key),
+                };
+                if is_unwalked {
                     context.history.note_claim(&pod, claim, usage);
                 }
+                mounted.insert(key);
             }
             full.extend(volumes::of_pod(context, &pod, &claims).await);
         }

@@ -23,9 +23,9 @@ const WALK_LIFETIME: Duration = Duration::from_hours(6);
 const WALK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the word of a server that a claim exists is valid.
 const BINDING_LIFETIME: Duration = Duration::from_hours(1);
-/// Threads that dead mounts can hold: in one folder, and in all.
+/// Threads that dead mounts can hold: in one folder, and in all. The whole process has 64 for blocking work.
 const SIBLING_CALLS_MAX: usize = 4;
-const CALLS_MAX: usize = 32;
+const CALLS_MAX: usize = 16;
 
 /// Who has reported a volume.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -104,15 +104,16 @@ impl Ledger {
                 volume.known.pods.clear();
             }
         }
-        for Measured { path, namespace, claim, requested, pods, .. } in volumes {
+        for Measured { path, namespace, claim, revision, requested, pods, .. } in volumes {
             let Tracked { known, reported, .. } = self.volumes.entry(path.clone()).or_default();
             // The name of a folder is only a hint: it may be cut off, or be that of an earlier claim.
             let is_named = source != Source::StorageFolder || known.claim.is_empty();
             if is_named && (known.namespace != namespace || known.claim != claim) {
-                *known = Measured { path, namespace, claim, requested: None, ..std::mem::take(known) };
+                *known = Measured { path, namespace, claim, revision: None, requested: None, ..std::mem::take(known) };
             }
             // A claim never shrinks, and the copy that a pod has kept may be older than an expansion.
             known.requested = known.requested.max(requested);
+            known.revision = known.revision.max(revision);
             known.pods.extend(pods);
             reported[source as usize] = Some(now);
         }

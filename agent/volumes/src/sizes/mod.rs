@@ -22,12 +22,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::budget::Lazy;
+use coracle_common::room::Space;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::ledger::{Lane, Ledger};
 pub use self::sources::Stored;
-use crate::Usage;
 
 /// How long a caller waits for a round. It is below the time that a source of evidence may take.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(700);
@@ -50,6 +50,8 @@ pub struct Measured {
     pub path: PathBuf,
     pub namespace: String,
     pub claim: String,
+    /// The latest known resource version of the claim or its pods. A namespace that was created later is not theirs.
+    pub revision: Option<u64>,
     /// The capacity of the claim in bytes. It is known once a pod has mounted the volume, or a server has named it.
     pub requested: Option<u64>,
     /// The uids of the unfinished pods that may write to it.
@@ -87,7 +89,7 @@ pub struct Size {
 pub struct Storage {
     pub path: PathBuf,
     pub device: u64,
-    pub usage: Usage,
+    pub space: Space,
 }
 
 impl Sizes {

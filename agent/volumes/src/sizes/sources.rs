@@ -13,13 +13,14 @@ use coracle_apimachinery::volume::claim_name;
 use coracle_common::evidence::Evidence;
 use coracle_common::evidence::volume::NodeVolume;
 use coracle_common::pod::containers;
+use coracle_common::room;
 use coracle_volume_types::ASIDE_PREFIX;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
 use super::ledger::Source;
 use super::{Measured, Presence, ROUND_TIMEOUT, Sizes, Storage};
 use crate::record::{self, Record};
-use crate::{VolumeHost, deleted, k3s_paths, usage};
+use crate::{VolumeHost, deleted, k3s_paths};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// However often a round is requested.
@@ -97,6 +98,7 @@ impl Sizes {
             path: path.clone(),
             namespace: volume.namespace.clone(),
             claim: volume.claim.clone(),
+            revision: Some(volume.revision),
             requested: Some(volume.capacity),
             ..Measured::default()
         });
@@ -150,7 +152,7 @@ impl Sizes {
 
 fn storage_at(folder: &Path) -> Option<Storage> {
     let device = folder.metadata().ok()?.dev();
-    Some(Storage { path: folder.to_owned(), device, usage: usage::of_file_system(folder).ok()? })
+    Some(Storage { path: folder.to_owned(), device, space: room::measure(folder).ok()? })
 }
 
 impl Stored {
@@ -187,6 +189,7 @@ async fn of_pod(host: &VolumeHost, pod: &Pod) -> Vec<Measured> {
             path,
             namespace: namespace.to_owned(),
             claim,
+            revision: pod.metadata.resource_version.as_ref().and_then(|text| text.parse().ok()),
             requested: capacity.and_then(|size| u64::try_from(quantity::value(&size)).ok()),
             pods: if is_read_only { Vec::new() } else { vec![uid.to_owned()] },
             ..Measured::default()

@@ -6,6 +6,7 @@ use coracle_runtime::FilesystemUsage;
 use super::ledger::Source;
 use super::walk::{Folder, Probe};
 use super::*;
+use crate::Usage;
 
 const MIB: u64 = 1 << 20;
 const SECOND: Duration = Duration::from_secs(1);
@@ -153,4 +154,17 @@ fn an_outdated_copy_lowers_no_request_and_another_claim_inherits_none() {
     };
     assert_eq!(report("data"), Some((Some(5), 1)));
     assert_eq!(report("other"), Some((Some(2), 1)));
+}
+
+#[test]
+fn a_folder_keeps_the_latest_revision_of_its_own_claim() {
+    let mut ledger = Ledger::default();
+    let mut report = |source, claim: &str, revision| {
+        ledger.report(source, vec![Measured { claim: claim.into(), revision, ..named("/a") }], Instant::now());
+        ledger.of(Path::new("/a"), Duration::MAX).unwrap().revision
+    };
+    assert_eq!(report(Source::Pods, "data", Some(9)), Some(9));
+    assert_eq!(report(Source::Server, "data", Some(5)), Some(9));
+    assert_eq!(report(Source::StorageFolder, "data", None), Some(9));
+    assert_eq!(report(Source::Server, "other", Some(5)), Some(5));
 }

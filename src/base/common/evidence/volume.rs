@@ -46,6 +46,8 @@ pub enum Medium {
 pub struct NodeVolume {
     pub namespace: String,
     pub claim: String,
+    /// The resource version of the claim, which tells it from one of a later namespace of that name.
+    pub revision: u64,
     /// The name of the PersistentVolume.
     pub volume: String,
     pub node: String,

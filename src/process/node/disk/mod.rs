@@ -141,6 +141,6 @@ pub fn release_reserve(data_dir: &Path) {
 /// Why the disk takes no write, for a command that finds no process to report it. Blocks.
 pub fn finding(data_dir: &Path) -> Option<Finding> {
     let condition = Condition::Unwritable(probe::fault(data_dir, MIN_ROOM)?);
-    let disk = coracle_volumes::usage::of_file_system(data_dir).unwrap_or_default();
+    let disk = room::measure(data_dir).unwrap_or_default();
     Some(warning::describe(&Layout::new(data_dir, None), data_dir, &disk, condition))
 }

@@ -5,11 +5,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use coracle_common::findings::{Code, Finding, Severity};
-use coracle_common::room::{EVICTION_MAX, EVICTION_PERCENT};
+use coracle_common::room::{self, Amount, Space};
 use coracle_kubelet::eviction::signals::{Signal, Thresholds};
-use coracle_volumes::Usage;
 use coracle_volumes::sizes::{Sizes, Storage};
-use coracle_volumes::usage::of_file_system;
 
 use super::Disk;
 use super::consumers::{Layout, mebibytes};
@@ -51,24 +49,24 @@ pub(super) struct Described {
 impl Disk {
     /// Publishes the condition of the disk. Without one, it may still be low.
     pub(super) fn report(&mut self, condition: Option<Condition>) {
-        let own = of_file_system(&self.data_dir).unwrap_or_default();
+        let own = room::measure(&self.data_dir).unwrap_or_default();
         let storage = Sizes::global().storage().filter(|storage| is_separate(storage, &self.data_dir));
-        let is_low = |disk: &Usage, is_storage| {
+        let is_low = |disk: &Space, is_storage| {
             let counts_inodes = shortage(disk, &self.thresholds, self.described.is_some())?;
             Some(Condition::Low { counts_inodes, is_storage })
         };
-        let condition = condition.or_else(|| is_low(&own, false)).or_else(|| is_low(&storage.as_ref()?.usage, true));
+        let condition = condition.or_else(|| is_low(&own, false)).or_else(|| is_low(&storage.as_ref()?.space, true));
         let Some(condition) = condition else {
             self.findings.set(KEY, None);
             self.described = None;
             return;
         };
         let (folder, disk) = match (&storage, condition) {
-            (Some(storage), Condition::Low { is_storage: true, .. }) => (&storage.path, storage.usage),
+            (Some(storage), Condition::Low { is_storage: true, .. }) => (&storage.path, storage.space),
             _ => (&self.data_dir, own),
         };
         let of_volumes = Sizes::global().all().iter().filter_map(|volume| Some(volume.size?.bytes)).sum();
-        let amounts = [disk.available_bytes, of_volumes];
+        let amounts = [disk.available.bytes, of_volumes];
         if self.described.is_some_and(|known| known.is_current(condition, amounts, Instant::now())) {
             return;
         }
@@ -98,20 +96,19 @@ fn is_separate(storage: &Storage, data_dir: &Path) -> bool {
 
 /// `Some(false)` if the disk is low on space, and `Some(true)` if on inodes. A warning ends only with some more room, so that
 /// it does not come and go.
-fn shortage(disk: &Usage, thresholds: &Thresholds, is_warned: bool) -> Option<bool> {
-    let share = |total: u64| total / 100 * u64::from(EVICTION_PERCENT);
-    let (size, inodes) = (disk.capacity_bytes, disk.inodes);
-    let near_bytes = thresholds.highest(&[Signal::NodeFs], size).saturating_add(share(size).min(EVICTION_MAX));
-    let near_inodes = thresholds.highest(&[Signal::NodeFsInodes], inodes).saturating_add(share(inodes));
-    let is_below = |free: u64, limit: u64| free < limit.saturating_add(if is_warned { limit / 8 } else { 0 });
-    if size > 0 && is_below(disk.available_bytes, near_bytes.max(LITTLE_SPACE.min(size / 3))) {
-        return Some(false);
-    }
-    (inodes > 0 && is_below(disk.inodes_free, near_inodes)).then_some(true)
+fn shortage(disk: &Space, thresholds: &Thresholds, is_warned: bool) -> Option<bool> {
+    let highest = Amount {
+        bytes: thresholds.highest(&[Signal::NodeFs], disk.capacity.bytes),
+        inodes: thresholds.highest(&[Signal::NodeFsInodes], disk.capacity.inodes),
+    };
+    let little = Amount::of_bytes(LITTLE_SPACE.min(disk.capacity.bytes / 3));
+    let limit = highest.plus(disk.default_threshold()).combine(little, u64::max);
+    let slack = if is_warned { Amount { bytes: limit.bytes / 8, inodes: limit.inodes / 8 } } else { Amount::default() };
+    disk.lack(limit.plus(slack)).map(|lack| lack.bytes == 0)
 }
 
 /// `disk` is the file system of `folder`.
-pub(super) fn describe(layout: &Layout, folder: &Path, disk: &Usage, condition: Condition) -> Finding {
+pub(super) fn describe(layout: &Layout, folder: &Path, disk: &Space, condition: Condition) -> Finding {
     let path = folder.display();
     let (state, counts_inodes) = match condition {
         Condition::Unwritable(Fault::ReadOnly) => {
@@ -130,14 +127,14 @@ pub(super) fn describe(layout: &Layout, folder: &Path, disk: &Usage, condition: 
         }
         Condition::Short(_) => ("is nearly full".to_owned(), false),
         Condition::Low { counts_inodes: true, .. } => {
-            (format!("is filling up ({} of {} inodes free)", disk.inodes_free, disk.inodes), true)
+            (format!("is filling up ({} of {} inodes free)", disk.available.inodes, disk.capacity.inodes), true)
         }
         Condition::Low { counts_inodes: false, .. } => {
-            let [free, size] = [disk.available_bytes, disk.capacity_bytes].map(mebibytes);
+            let [free, size] = [disk.available.bytes, disk.capacity.bytes].map(mebibytes);
             (format!("is filling up ({free} of {size} free)"), false)
         }
     };
-    let used = if counts_inodes { disk.inodes_used } else { disk.used_bytes };
+    let used = if counts_inodes { disk.used().inodes } else { disk.used().bytes };
     let what =
         format!("the disk of {path} {state}: {}", layout.describe(folder, counts_inodes, used, Sizes::global().all()));
     let remedy = format!("free disk space, but keep {path}/server, or enlarge the disk");
@@ -161,8 +158,9 @@ mod tests {
 
     #[test]
     fn a_disk_of_any_size_is_low_well_before_its_eviction_threshold() {
-        let low = |capacity_bytes, available_bytes, inodes_free, is_warned| {
-            let disk = Usage { capacity_bytes, available_bytes, inodes: 1000, inodes_free, ..Usage::default() };
+        let low = |size, bytes, inodes, is_warned| {
+            let available = Amount { bytes, inodes };
+            let disk = Space { capacity: Amount { bytes: size, inodes: 1000 }, available, free: available };
             shortage(&disk, &Thresholds::default(), is_warned)
         };
         for (size, limit) in [(3 * GIB / 4, GIB / 4), (8 * GIB, GIB), (1000 * GIB, 4 * GIB)] {
@@ -171,7 +169,7 @@ mod tests {
             assert_eq!(low(size, limit, 1000, true), Some(false), "{size}");
         }
         assert_eq!(low(8 * GIB, 8 * GIB, 99, false), Some(true));
-        assert_eq!(shortage(&Usage::default(), &Thresholds::default(), true), None);
+        assert_eq!(shortage(&Space::default(), &Thresholds::default(), true), None);
     }
 
     #[test]
