@@ -27,7 +27,6 @@
 //! | `inventory` | the files that a backup needs |
 //! | `listing` | lists of images, tags and referrers |
 //! | `retention` | which manifests are kept |
-//! | `imports` | which imported images of a node no workload names |
 //! | `collection` | removes records and files that nothing needs |
 //! | `removal` | keeps a server from leaving with the last copy of a file |
 //! | `upkeep` | the task that completes this server's files and collects |
@@ -40,7 +39,6 @@ mod copies;
 mod error;
 mod files;
 mod host;
-mod imports;
 mod inventory;
 mod listing;
 mod manifests;
@@ -74,6 +72,7 @@ pub use catalog::has_images;
 pub use host::{Host, Server};
 pub use inventory::{Inventory, open_file};
 pub use purge_log::repeat_purges;
+pub use retention::USERS;
 
 use crate::error::{Error, Result};
 

@@ -31,7 +31,7 @@ const ERASE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The other images, or the pods, that a response names.
 const NAMED: usize = 10;
 /// The longest `NAME@DIGEST` in a list of JSON fits.
-pub const NAME_BYTES_MAX: usize = 512;
+const NAME_BYTES_MAX: usize = 512;
 
 /// Images that are marked as purged.
 struct Marked {

@@ -18,7 +18,7 @@ const RETENTION: Duration = Duration::from_secs(24 * 3600);
 const PUSH_GRACE: Duration = Duration::from_secs(600);
 
 /// The kinds whose objects can start a pod with an image, now or after a rollback.
-const USERS: [(&str, &str); 10] = [
+pub const USERS: [(&str, &str); 10] = [
     ("", "pods"),
     ("", "podtemplates"),
     ("", "replicationcontrollers"),
@@ -156,19 +156,13 @@ pub fn digests_after<'a>(json: &'a [u8], prefix: &'a str) -> impl Iterator<Item 
 /// Those of the `candidates` that occur in a pod or a workload of any namespace, under any registry's name. This blocks.
 pub fn find_used(store: &Store, candidates: &BTreeSet<Digest>) -> Result<BTreeSet<Digest>> {
     let mut used = BTreeSet::new();
-    visit_users(store, &mut |json| used.extend(digests_after(json, "@").filter(|it| candidates.contains(it))))?;
-    Ok(used)
-}
-
-/// Passes every pod and workload to `visit`. This blocks.
-pub fn visit_users(store: &Store, visit: &mut dyn FnMut(&[u8])) -> Result<()> {
     let objects = Objects::new(store.clone()).pinned()?;
     for (group, plural) in USERS {
         let read = objects.scan(group, plural, "").raw(|item| {
-            visit(item.json);
+            used.extend(digests_after(item.json, "@").filter(|digest| candidates.contains(digest)));
             Ok(())
         });
         coracle_storage::objects::required(read).map_err(Error::Api)?;
     }
-    Ok(())
+    Ok(used)
 }

@@ -87,13 +87,6 @@ pub(crate) fn attach(api: &ApiServer, protocols: &Protocols, cluster: &Cluster, 
             routes::KUBELET_REMOVED_IMAGES.path,
             Arc::new(move |request| for_nodes.clone().respond_to_node(request)),
         );
-        let for_imports = registry.clone();
-        let helm = settings.helm.as_ref().map(coracle_helm::Settings::image);
-        let own_images: Vec<String> = helm.into_iter().chain([settings.volumes.image()]).collect();
-        api.add_path(
-            routes::KUBELET_UNNAMED_IMAGES.path,
-            Arc::new(move |request| for_imports.clone().respond_with_unnamed(request, own_images.clone())),
-        );
         api.serve_images(Box::new(move |path, request| for_clients.clone().respond(path, request)));
         protocols.on_path(
             routes::PEER_IMAGES.prefix(),

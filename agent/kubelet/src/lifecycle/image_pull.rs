@@ -13,7 +13,7 @@ use coracle_common::routes;
 use coracle_host::events::EventType;
 use coracle_image_format::reference::{is_digest, is_identifier};
 use coracle_image_format::saved::{ImageRequest, Offer, full_name};
-use coracle_image_format::{ImageError, ImageResult, Reference, format_size};
+use coracle_image_format::{BUILTIN_PREFIX, ImageError, ImageResult, Reference, format_size};
 use coracle_images::registry::Keyring;
 use coracle_images::saved::SavedImages;
 use coracle_images::{Image, Progress, PullCredentials, PullPolicy, SecretRef};
@@ -153,11 +153,15 @@ impl Attempt<'_> {
     /// For any other name, and for an image ID.
     async fn other(&self, name: Option<Reference>, credentials: &[PullCredentials]) -> Result<PodImage, AttemptError> {
         let Need { context, pod, policy, .. } = self.need;
-        let resolved = context.images.resolve(self.reference, policy, credentials).await;
-        if let Ok(Some(image)) = resolved {
-            self.report_present();
-            return Ok(PodImage::not_pushed(image));
-        }
+        let is_built_in = name.as_ref().is_some_and(|name| name.name.starts_with(BUILTIN_PREFIX));
+        let resolved = match context.images.resolve(self.reference, policy, credentials).await {
+            Ok(Some(image)) => {
+                self.report_present();
+                return Ok(PodImage::not_pushed(image));
+            }
+            Err(error) if is_built_in => return Err(error.into()),
+            other => other,
+        };
         let in_cluster = match Box::pin(self.pushed_equivalent(name.as_ref())).await {
             Ok(Some(source)) => return Box::pin(self.take(source)).await,
             Err(AttemptError::BackOff(waiting)) => return Err(AttemptError::BackOff(waiting)),
@@ -217,7 +221,10 @@ impl Attempt<'_> {
             layer: None,
         };
         let response = context.api.create::<_, Option<Offer>>(routes::KUBELET_SAVED_IMAGE.path, &request);
-        let offer = tokio::time::timeout(OFFER_TIMEOUT, response).await.ok()?.ok()??;
+        let offer = tokio::select! {
+            response = tokio::time::timeout(OFFER_TIMEOUT, response) => response.ok()?.ok()??,
+            () = context.config.contact.lost() => return None,
+        };
         Some((saved, request, offer))
     }
 

@@ -10,7 +10,8 @@
 //! | another one of a server | after a restore, a node with a pod that names it, if a node that had it is lost |
 //! | another one of a lost agent | the same, for a tag that no node has pulled, in the namespaces that ran it there |
 //!
-//! In the last two cases all nodes that had the name must agree on the image.
+//! In the last two cases all nodes that had the name must agree on the image. A node whose name was revoked gets its own copy only
+//! for a tag that no node has pulled, because the intruder may have made that copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +27,10 @@ use super::demand::Demand;
 const MAX_LAYER_BYTES: u64 = 20 << 30;
 /// The bytes of the descriptions that a point holds for one node.
 pub(super) const MAX_DESCRIPTION_BYTES: usize = 1 << 20;
+/// What all nodes share of a point's index. An index of over 8 MiB would cost the point all its files.
+const MAX_INDEX_BYTES: usize = 4 << 20;
+/// What the index takes for the file of a layer, apart from the node's name.
+const LAYER_ENTRY_BYTES: usize = 224;
 /// The images that one message names.
 const MAX_NAMED: usize = 3;
 
@@ -68,6 +73,8 @@ pub(super) struct Circumstances<'a> {
     pub node: &'a str,
     /// The pod of the request is on that node, and names the image.
     pub has_pod: bool,
+    /// A machine of that name has been revoked at some time.
+    pub was_revoked: bool,
     pub is_restic: bool,
     pub incarnation: Option<u64>,
     pub connected: &'a [String],
@@ -124,14 +131,16 @@ impl Catalog {
             descriptions: usize,
             dropped: Vec<String>,
         }
+        let nodes: BTreeSet<&String> = self.copies.iter().map(|copy| &copy.node).gather();
+        let share = MAX_DESCRIPTION_BYTES.min(MAX_INDEX_BYTES / nodes.len().max(1));
         let mut usages: BTreeMap<String, Usage> = BTreeMap::new();
         self.copies.retain(|copy| {
             let usage = usages.entry(copy.node.clone()).or_default();
             let mut layers = usage.layers.clone();
             layers.extend(copy.image.layers.iter().map(|layer| (layer.digest.clone(), layer.size)));
             let bytes = layers.iter().map(|(_, size)| *size).fold(0, u64::saturating_add);
-            let descriptions = usage.descriptions + encoded(&copy.image).len();
-            if bytes > MAX_LAYER_BYTES || descriptions > MAX_DESCRIPTION_BYTES {
+            let descriptions = usage.descriptions + copy.index_bytes();
+            if bytes > MAX_LAYER_BYTES || descriptions > share {
                 usage.dropped.push(copy.image.names.first().unwrap_or(&copy.image.id).clone());
                 return false;
             }
@@ -142,10 +151,10 @@ impl Catalog {
         usages.retain(|_, usage| !usage.dropped.is_empty());
         let explain = |(node, usage): (&String, &Usage)| {
             format!(
-                "the imported images of node {node} exceed {} GiB, or their configurations {} MiB, so {} are left out: push \
+                "the imported images of node {node} exceed {} GiB, or their descriptions {} KiB, so {} are left out: push \
                  them with `coracle images push`",
                 MAX_LAYER_BYTES >> 30,
-                MAX_DESCRIPTION_BYTES >> 20,
+                share >> 10,
                 shortlist(&usage.dropped.iter().collect::<Vec<_>>())
             )
         };
@@ -172,7 +181,9 @@ impl Catalog {
                 }
             }
         }
+        // A server without a node, or with an external runtime, cannot provide it.
         if let Some(restic) = &demand.restic
+            && reports.values().flatten().any(|report| report.is_server && !report.inventory.store.id.is_empty())
             && self.named(restic).next().is_some()
             && !self.named(restic).any(|copy| copy.is_server)
         {
@@ -202,7 +213,11 @@ impl Catalog {
             return offer(server, own.is_none() && !is_lost(server));
         }
         if let Some(own) = own {
-            return offer(servers().find(|server| server.image.id == own.image.id).unwrap_or(own), false);
+            return match servers().find(|server| server.image.id == own.image.id) {
+                Some(server) => offer(server, false),
+                None if now.was_revoked => self.last_resort(own, name),
+                None => offer(own, false),
+            };
         }
         let user = (name.clone(), request.namespace.clone());
         let lost =
@@ -215,17 +230,28 @@ impl Catalog {
             return if do_all_agree { offer(server, false) } else { None };
         }
         let do_all_agree = copies.iter().all(|copy| copy.has_content_of(&lost.image));
-        if !do_all_agree || self.pulled.contains(name) || name.contains('@') || is_digest(name) {
+        if do_all_agree { self.last_resort(lost, name) } else { None }
+    }
+
+    /// Offers a copy that nobody vouches for.
+    fn last_resort(&self, copy: &NodeCopy, name: &str) -> Option<Offer> {
+        if self.pulled.contains(name) || name.contains('@') || is_digest(name) {
             return None;
         }
-        let SavedImage { config, layers, .. } = lost.image.clone();
+        let SavedImage { config, layers, .. } = copy.image.clone();
         // Its ID and its other names could be those of any other image.
-        let image = SavedImage { id: String::new(), names: BTreeSet::from([name.clone()]), config, layers };
+        let image = SavedImage { id: String::new(), names: BTreeSet::from([name.to_owned()]), config, layers };
         Some(Offer { image: SavedImage { id: digest_of(&encoded(&image)), ..image }, is_last_resort: true })
     }
 }
 
 impl NodeCopy {
+    /// The index has the catalog as a JSON string, and a file for each layer.
+    fn index_bytes(&self) -> usize {
+        let note = serde_json::to_string(self).and_then(|json| serde_json::to_string(&json)).unwrap_or_default();
+        note.len() + self.image.layers.len() * (LAYER_ENTRY_BYTES + self.node.len())
+    }
+
     /// Whether the copy of an earlier point stays. A blank machine lacks an image until its first pod needs it.
     fn is_still_needed(&self, demand: &Demand, reports: &Reports, incarnation: Option<u64>) -> bool {
         let mut names = self.image.names.iter().chain([&self.image.id]).filter(|name| demand.names.contains_key(*name));

@@ -44,7 +44,14 @@ fn request(name: &str) -> ImageRequest {
 
 /// The node `other` has taken over the pod, after a restore that no other node has survived.
 fn takeover() -> Circumstances<'static> {
-    Circumstances { node: "other", has_pod: true, is_restic: false, incarnation: RESTORED, connected: &[] }
+    Circumstances {
+        node: "other",
+        has_pod: true,
+        was_revoked: false,
+        is_restic: false,
+        incarnation: RESTORED,
+        connected: &[],
+    }
 }
 
 #[test]
@@ -84,9 +91,9 @@ fn what_a_point_lacks_is_named() {
     let omitted = |reports: Reports| Catalog::default().renew(&demand(APP), &reports, BEFORE).1.join("\n");
     let offline = omitted([("agent".to_owned(), Err("offline".to_owned()))].into());
     assert_eq!(offline, format!("node agent did not provide {APP:?}, which it may have imported: offline"));
-    assert!(
-        omitted([report("agent", "old", &[image(RESTIC, "restic")])].into()).starts_with("no server has the image")
-    );
+    let agent = || report("agent", "old", &[image(RESTIC, "restic")]);
+    assert!(omitted([agent(), report("server", "old", &[])].into()).starts_with("no server has the image"));
+    assert_eq!(omitted([agent()].into()), "");
 }
 
 #[test]
@@ -97,6 +104,31 @@ fn one_node_cannot_fill_the_destination() {
     let (catalog, omitted) = Catalog::default().renew(&demand(APP), &reports.into(), BEFORE);
     assert_eq!(catalog.named(APP).map(|copy| copy.node.as_str()).collect::<Vec<_>>(), ["agent"]);
     assert!(omitted[0].starts_with("the imported images of node server exceed 20 GiB"), "{omitted:?}");
+}
+
+#[test]
+fn the_nodes_together_cannot_overflow_the_index() {
+    let mut layered = image(APP, "app");
+    layered.layers = vec![layered.layers[0].clone(); 400];
+    let mut reports: Reports =
+        (0..40).map(|number| report(&format!("a{number}"), "old", std::slice::from_ref(&layered))).collect();
+    reports.extend([report("server", "old", &[image(APP, "small")])]);
+    let (catalog, omitted) = Catalog::default().renew(&demand(APP), &reports, BEFORE);
+    assert_eq!(catalog.named(APP).map(|copy| copy.node.as_str()).collect::<Vec<_>>(), ["server"]);
+    assert_eq!(omitted.len(), 40);
+}
+
+#[test]
+fn the_copy_of_a_revoked_node_shadows_no_registry_on_its_successor() {
+    let digested = format!("docker.io/library/app@{}", digest_of(b"manifest"));
+    let mut planted = image(APP, "planted");
+    planted.names.insert(digested.clone());
+    let catalog = catalog(APP, &[("agent", planted)]);
+    let now = Circumstances { node: "agent", was_revoked: true, incarnation: BEFORE, ..takeover() };
+    let offer = catalog.offer(&request(APP), &now).unwrap();
+    assert!(offer.is_last_resort);
+    assert_eq!(offer.image.names, BTreeSet::from([APP.to_owned()]));
+    assert_eq!(catalog.offer(&request(&digested), &now), None);
 }
 
 #[test]

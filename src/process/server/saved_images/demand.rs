@@ -2,22 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_apimachinery::reading::{Gaps, Partial};
 use coracle_common::cluster_images::is_in_domain;
 use coracle_image_format::BUILTIN_PREFIX;
 use coracle_image_format::saved::full_name;
 use coracle_storage::objects::{ObjectError, Objects};
 use serde::Deserialize;
 
-const WORKLOADS: [(&str, &str); 8] = [
-    ("", "pods"),
-    ("", "replicationcontrollers"),
-    ("apps", "daemonsets"),
-    ("apps", "deployments"),
-    ("apps", "replicasets"),
-    ("apps", "statefulsets"),
-    ("batch", "cronjobs"),
-    ("batch", "jobs"),
-];
+use crate::Settings;
 
 /// The images that a backup should hold if they were imported.
 #[derive(Debug, Default)]
@@ -39,6 +31,14 @@ pub(super) struct Workload {
     containers: Vec<Container>,
     init_containers: Vec<Container>,
     volumes: Vec<Volume>,
+    /// It is a ControllerRevision, of which only a rollback makes pods.
+    #[serde(skip)]
+    is_revision: bool,
+}
+
+#[derive(Default, Deserialize)]
+struct Revision {
+    data: Workload,
 }
 
 #[derive(Default, Deserialize)]
@@ -65,17 +65,42 @@ struct Volume {
     image: Option<Container>,
 }
 
+/// Shows every pod and workload to `visit`. This blocks.
+pub(super) fn each_workload(objects: &Objects, visit: &mut dyn FnMut(Workload)) -> Result<Partial, ObjectError> {
+    let (objects, mut gaps) = (objects.pinned()?, Gaps::default());
+    for (group, plural) in coracle_registry::USERS {
+        let read = objects.scan(group, plural, "").raw(|item| {
+            visit(if plural == "controllerrevisions" { Workload::of_revision(item.json) } else { item.decode()? });
+            Ok(())
+        });
+        read?.noting(&mut gaps);
+    }
+    Ok(Partial::new((), gaps))
+}
+
+pub(super) fn restic(settings: &Settings) -> Option<String> {
+    full_name(&settings.volumes.image())
+}
+
+/// The full names of the images of restic and helm, whose pods exist only while they work.
+pub(super) fn own_images(settings: &Settings) -> impl Iterator<Item = String> + use<> {
+    restic(settings).into_iter().chain(settings.helm.as_ref().and_then(|helm| full_name(&helm.image())))
+}
+
 impl Demand {
     /// This blocks.
-    pub fn read(objects: &Objects, restic: Option<String>) -> Result<Demand, ObjectError> {
-        let mut demand = Demand { names: restic.iter().map(|name| (name.clone(), BTreeMap::new())).collect(), restic };
-        for (group, plural) in WORKLOADS {
-            objects.scan(group, plural, "").each(|workload: Workload| demand.add(&workload))?.skip_unreadable();
-        }
+    pub fn read(objects: &Objects, settings: &Settings) -> Result<Demand, ObjectError> {
+        let names = own_images(settings).map(|name| (name, BTreeMap::new())).collect();
+        let mut demand = Demand { names, restic: restic(settings) };
+        each_workload(objects, &mut |workload| demand.add(&workload))?.skip_unreadable();
         Ok(demand)
     }
 
     pub fn add(&mut self, workload: &Workload) {
+        // Nothing validates a revision, so its names could take far more memory than its namespace is charged.
+        if workload.is_revision {
+            return;
+        }
         for name in workload.images() {
             let nodes = self.names.entry(name).or_default();
             if let Some(node) = workload.node() {
@@ -90,19 +115,30 @@ impl Demand {
 }
 
 impl Workload {
+    /// A revision holds any JSON. What is no template, or is deeper than the decoder's limit, names no image.
+    pub fn of_revision(json: &[u8]) -> Workload {
+        let Revision { data } = serde_json::from_slice(json).unwrap_or_default();
+        Workload { is_revision: true, ..data }
+    }
+
     /// The node of a pod. A mirror pod has none, because a node can create one with any image.
     pub fn node(&self) -> Option<&str> {
         if self.metadata.annotations.mirror.is_some() { None } else { self.spec.as_ref()?.node_name.as_deref() }
     }
 
-    /// The full names of its images, without pushed and built-in ones.
-    pub fn images(&self) -> Vec<String> {
-        if let Some(inner) = &self.spec {
-            return inner.images();
+    /// Its images as they are written. The status of a pod does not count, because its node writes that.
+    pub fn references(&self) -> impl Iterator<Item = &str> {
+        let mut pod = self;
+        while let Some(inner) = pod.spec.as_deref() {
+            pod = inner;
         }
-        let volumes = self.volumes.iter().filter_map(|volume| volume.image.as_ref());
-        let all = self.containers.iter().chain(&self.init_containers).chain(volumes);
-        let names = all.filter_map(|container| full_name(container.image.as_deref()?));
-        names.filter(|name| !is_in_domain(name) && !name.starts_with(BUILTIN_PREFIX)).collect()
+        let volumes = pod.volumes.iter().filter_map(|volume| volume.image.as_ref());
+        let all = pod.containers.iter().chain(&pod.init_containers).chain(volumes);
+        all.filter_map(|container| container.image.as_deref())
+    }
+
+    /// The full names of its images, without pushed and built-in ones.
+    pub fn images(&self) -> impl Iterator<Item = String> {
+        self.references().filter_map(full_name).filter(|name| !is_in_domain(name) && !name.starts_with(BUILTIN_PREFIX))
     }
 }

@@ -11,11 +11,13 @@
 //! | `catalog` | which images a point holds, and which node gets which of them back |
 //! | here | the files that a point gets |
 //! | `service` | the response to a node that lacks an image |
+//! | `unnamed` | the response to a node that wants to collect imported images |
 
 mod catalog;
 mod demand;
 mod reports;
 mod service;
+mod unnamed;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -29,7 +31,7 @@ use coracle_backup::offsite::files::Stream;
 use coracle_backup::offsite::index::File;
 use coracle_backup::offsite::options::Options;
 use coracle_image_format::Hasher;
-use coracle_image_format::saved::{SavedLayer, full_name};
+use coracle_image_format::saved::SavedLayer;
 use coracle_storage::objects::Objects;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -61,6 +63,10 @@ pub(crate) fn source(admin: &Admin) -> Arc<dyn Source> {
 #[async_trait::async_trait]
 impl Source for NodeImages {
     async fn offers(&self, previous: &[File]) -> Offers {
+        // No node connects to a witness, and its copy of an earlier catalog could hide the newer one of another server.
+        if self.admin.settings.is_witness {
+            return Offers::default();
+        }
         self.deadlines.lock().clear();
         let offers = Box::pin(self.collect(previous)).await;
         offers
@@ -81,12 +87,7 @@ impl NodeImages {
         let reader = admin.clone();
         let read = coracle_tasks::spawn_blocking(move || {
             let objects = Objects::new(reader.cluster.node.store().clone());
-            let mut demand = Demand::read(&objects, restic(&reader))?;
-            // The pods of helm exist only while a chart changes.
-            if let Some(helm) = reader.settings.helm.as_ref().and_then(|helm| full_name(&helm.image())) {
-                demand.names.entry(helm).or_default();
-            }
-            anyhow::Ok((demand, nodes(&reader, &objects)?))
+            anyhow::Ok((Demand::read(&objects, &reader.settings)?, nodes(&reader, &objects)?))
         });
         let (demand, nodes) = read.await??;
         let mut reports = reports::collect(&admin.links, nodes, &demand).await;
@@ -156,10 +157,6 @@ fn nodes(admin: &Admin, objects: &Objects) -> anyhow::Result<BTreeMap<String, bo
         Some((metadata.name, is_server))
     });
     Ok(nodes?.skip_unreadable().into_iter().gather())
-}
-
-fn restic(admin: &Admin) -> Option<String> {
-    full_name(&admin.settings.volumes.image())
 }
 
 fn layer_file(node: &str, layer: &SavedLayer) -> File {

@@ -11,6 +11,7 @@ use coracle_common::endpoint::Endpoint;
 use coracle_common::routes;
 use coracle_http::server::respond;
 use coracle_image_format::saved::{ImageRequest, Offer};
+use coracle_tasks::fair::{Lane, Owner};
 use futures::{FutureExt, TryStreamExt};
 use http::{Request, Response, StatusCode};
 use parking_lot::Mutex;
@@ -18,12 +19,14 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::catalog::{Catalog, Circumstances};
-use super::demand::Workload;
-use super::{layer_file, newest_catalog, restic};
+use super::demand::{Workload, restic};
+use super::{layer_file, newest_catalog, unnamed};
 use crate::admin::Admin;
 
 const ENDPOINT: Endpoint<ImageRequest, Option<Offer>> = Endpoint::new(routes::KUBELET_SAVED_IMAGE);
 const BODY_MAX: usize = 8 << 10;
+/// The layers that a server sends at once, and the share of one node. Each holds a piece of the destination in memory.
+const TRANSFERS: (usize, usize) = (6, 2);
 /// After this time, a request makes the server read the catalog again, since another server may have written a newer one.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -57,15 +60,20 @@ impl CatalogCache {
 }
 
 pub(crate) fn attach(admin: &Admin) {
-    let shared = Arc::new(admin.clone());
+    let (shared, transfers) = (Arc::new(admin.clone()), Lane::with_share(TRANSFERS.0, TRANSFERS.1));
+    let for_unnamed = shared.clone();
     let handler = move |request: Request<Body>| {
-        let admin = shared.clone();
-        async move { serve(&admin, request).await.unwrap_or_else(Status::into_response) }.boxed()
+        let (admin, transfers) = (shared.clone(), transfers.clone());
+        async move { serve(&admin, &transfers, request).await.unwrap_or_else(Status::into_response) }.boxed()
     };
     admin.api.add_path(routes::KUBELET_SAVED_IMAGE.path, Arc::new(handler));
+    let handler = move |request: Request<Body>| {
+        unnamed::serve(for_unnamed.clone(), request).map(|served| served.unwrap_or_else(Status::into_response)).boxed()
+    };
+    admin.api.add_path(routes::KUBELET_UNNAMED_IMAGES.path, Arc::new(handler));
 }
 
-async fn serve(admin: &Arc<Admin>, request: Request<Body>) -> Result<Response<Body>, Status> {
+async fn serve(admin: &Arc<Admin>, transfers: &Lane, request: Request<Body>) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();
     let node = head.extensions.get::<Identity>().and_then(|caller| caller.user().as_node());
     let node = node.ok_or_else(|| Status::forbidden("", "images", "", "only nodes get images from the backup"))?;
@@ -74,10 +82,15 @@ async fn serve(admin: &Arc<Admin>, request: Request<Body>) -> Result<Response<Bo
     let Some(digest) = &request.layer else { return ENDPOINT.respond(&offer) };
     let layer = offer.iter().flat_map(|offer| &offer.image.layers).find(|layer| layer.digest == *digest);
     let layer = layer.ok_or_else(|| Status::not_found("", "layers", digest))?;
+    let turn = transfers.enter(Owner::new(node, "")).await;
     let content = admin.offsite(Options::default()).read(&layer_file(node, layer)).await;
     let content = content.map_err(|error| Status::unavailable(format!("{error:#}")))?;
-    // The node sees only that the response breaks off.
-    let content = content.inspect_err(|error| tracing::warn!(%error, "failed to read a layer from the backup"));
+    let content = content.inspect_err(move |error| {
+        // The turn lasts as long as the response.
+        let _turn = &turn;
+        // The node sees only that the response breaks off.
+        tracing::warn!(%error, "failed to read a layer from the backup");
+    });
     Ok(respond(StatusCode::OK, "application/gzip", Body::stream(content.map_err(Into::into))))
 }
 
@@ -89,8 +102,9 @@ fn decide(admin: &Admin, catalog: &Catalog, node: &str, request: &ImageRequest) 
     let pod = pod.map_err(Status::internal)?;
     let now = Circumstances {
         node,
-        has_pod: pod.is_some_and(|pod| pod.node() == Some(node) && pod.images().contains(&request.name)),
-        is_restic: restic(admin).as_ref() == Some(&request.name),
+        has_pod: pod.is_some_and(|pod| pod.node() == Some(node) && pod.images().any(|name| name == request.name)),
+        was_revoked: admin.cluster.keyring.current().map_err(Status::internal)?.revocations.contains(node),
+        is_restic: restic(&admin.settings).as_ref() == Some(&request.name),
         incarnation: admin.cluster.node.cluster(),
         connected: &admin.links.names(),
     };
