@@ -155,7 +155,7 @@ mod tests {
             name: name.into(),
             is_ready,
             is_unseen: !is_ready,
-            is_server: false,
+            ..Machine::default()
         };
         let machines = [machine("new", true), machine("old", false)];
         let mut census = Census { machines: &machines, sets: HashMap::new(), unready: Unready::new() };

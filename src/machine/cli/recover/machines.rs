@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::bail;
 use coracle_apimachinery::client::resource::NODES;
 use coracle_apimachinery::conditions;
-use coracle_apimachinery::failover::is_unseen_since_restore;
+use coracle_apimachinery::failover::{CLUSTER_RESTORED, is_unseen_since_restore};
 use coracle_apimachinery::release::stamp;
 use coracle_auth::node_claims::REPLACEMENT_GROUP;
 use coracle_backup::offsite::options::Key;
@@ -24,10 +24,13 @@ const TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// The S3 flags that a further server needs, and that are no secrets.
 const PRINTED_S3_FLAGS: [Key; 5] = [Key::Endpoint, Key::EndpointCa, Key::Insecure, Key::Region, Key::BucketLookupType];
 
+#[derive(Default)]
 pub(super) struct Machine {
     pub name: String,
     pub is_ready: bool,
     pub is_unseen: bool,
+    /// It is unseen, and its grace period has not ended.
+    pub is_awaited: bool,
     pub is_server: bool,
 }
 
@@ -36,10 +39,12 @@ pub(super) fn list(client: &Client) -> anyhow::Result<Vec<Machine>> {
     client.scan(&NODES.collection(""), &mut |json| {
         let Node { metadata, status, .. } = coracle_apimachinery::json::from_slice(json)?;
         let ready = status.as_ref().and_then(|status| conditions::find(&status.conditions, "Ready"));
+        let reason = ready.and_then(|ready| ready.reason.as_deref());
         machines.push(Machine {
             name: metadata.name.unwrap_or_default(),
             is_ready: ready.is_some_and(|ready| ready.status == "True"),
-            is_unseen: is_unseen_since_restore(ready.and_then(|ready| ready.reason.as_deref())),
+            is_unseen: is_unseen_since_restore(reason),
+            is_awaited: reason == Some(CLUSTER_RESTORED),
             is_server: metadata.labels.is_some_and(|labels| labels.contains_key(SERVER_LABEL)),
         });
         Ok(())
@@ -83,6 +88,7 @@ pub(super) fn print_commands(args: &RecoverArgs, client: &Client, machines: &[Ma
                 "  {name}: sudo ./coracle recover {source} --join {url} -- --node-name {name} --token {token}"
             ));
         }
+        print_line("A server also needs the passphrase, and the same mount or S3 keys as this one.");
     }
     if !agents.is_empty() {
         let (usages, groups) = (["authentication".to_owned()], [REPLACEMENT_GROUP.to_owned()]);

@@ -112,6 +112,15 @@ impl Adapted {
     }
 }
 
+/// Turns the keys in the command's environment into settings, unless it has keys as flags.
+pub(super) fn adopt_variables(s3: &mut Options) {
+    if s3.get(Key::AccessKey).is_none() {
+        for (variable, key) in S3_VARIABLES {
+            s3.values.extend(s3.environment.get(variable).map(|value| (key, value.trim().to_owned())));
+        }
+    }
+}
+
 /// Otherwise the server token has sealed its copies.
 pub(super) fn has_passphrase(old: &ServerSettings) -> bool {
     last(old, "snapshot-passphrase-file").is_some_and(|file| !file.is_empty()) || old.variables.contains_key(PASSPHRASE)
@@ -199,6 +208,17 @@ mod tests {
             ),
         ] {
             assert_eq!(adapted(flags, destination).0, expected, "{flags} at {destination}");
+        }
+    }
+
+    #[test]
+    fn keys_from_the_environment_never_mix_with_those_of_flags() {
+        let environment = S3_VARIABLES.map(|(name, _)| (name.to_owned(), "variable".to_owned())).into();
+        let without_flags = Options { environment, ..Options::default() };
+        let with_flag = Options { values: [(Key::AccessKey, "flag".to_owned())].into(), ..without_flags.clone() };
+        for (mut s3, expected) in [(without_flags, Some("variable")), (with_flag, None)] {
+            adopt_variables(&mut s3);
+            assert_eq!(s3.get(Key::SecretKey), expected);
         }
     }
 

@@ -10,6 +10,7 @@ use coracle_backup::offsite::index::{Kind, ServerSettings};
 use coracle_backup::offsite::options::{Options, PASSPHRASE};
 use coracle_backup::offsite::point::Point;
 use coracle_backup::offsite::source::Fetched;
+use coracle_common::files::create_folders;
 use coracle_migrate::switch::files;
 use coracle_node::lock::DataDirLock;
 use coracle_server::reset::{self, RestoreOptions};
@@ -19,7 +20,7 @@ use super::journal::Journal;
 use super::settings::{self, Adapted, Circumstances};
 use crate::cli::client::{Instance, print_line};
 use crate::cli::instance::Lookup;
-use crate::cli::{runtime, s3, terminal};
+use crate::cli::{install, runtime, s3, terminal};
 use crate::configuration::file::{self, Syntax};
 use crate::configuration::{self, CONFIG, Role, is_member, process_environment};
 
@@ -126,10 +127,15 @@ fn adapt_settings(
 ) -> anyhow::Result<Adapted> {
     let data_dir = &args.instance.data_dir;
     let folder = fetched.origin.rsplit_once('/').and_then(|(folder, _)| Destination::parse(folder).ok());
+    let mut s3 = s3.clone();
+    // Only the installer saves variables for the service.
+    if matches!(folder, Some(Destination::S3 { .. })) && install::is_packaged() {
+        settings::adopt_variables(&mut s3);
+    }
     let now = Circumstances {
         data_dir,
         destination: folder.filter(|folder| point.is_some() || matches!(folder, Destination::S3 { .. })),
-        s3,
+        s3: &s3,
         has_address: &|address| UdpSocket::bind((address, 0)).is_ok(),
     };
     let none = ServerSettings::default();
@@ -163,10 +169,14 @@ async fn unpack_files(args: &RecoverArgs, point: &Point, settings: &Adapted) -> 
     let mut omitted = point.index.omitted.clone();
     for file in point.index.files.iter().filter(|file| file.kind == Kind::Setting) {
         let place = settings::place_of(&point.index.settings, file.name.as_ref(), data_dir);
-        if let Some(place) = place.filter(|place| !files::exists(place))
-            && let Err(error) = point.save(file, &place).await
-        {
-            omitted.push(format!("{}: {error:#}", place.display()));
+        let Some(place) = place.filter(|place| !files::exists(place)) else { continue };
+        // Saving would make a new folder private, but /etc/coracle also has the kubeconfig. It reports a failure itself.
+        if let Some(folder) = place.parent().filter(|folder| !folder.starts_with(data_dir)) {
+            drop(create_folders(folder));
+        }
+        match point.save(file, &place).await {
+            Ok(()) => print_line(format_args!("Restored {}", place.display())),
+            Err(error) => omitted.push(format!("{error:#}")),
         }
     }
     omitted.extend(point.unpack(Kind::Manifest, data_dir).await.failures);

@@ -1,13 +1,16 @@
 //! Shows the progress of a recovered cluster until its applications are ready, and then the result.
 
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use coracle_apimachinery::client::resource::CONFIG_MAPS;
 use coracle_apimachinery::json;
-use coracle_common::findings::Code;
+use coracle_common::findings::{self, Code};
+use coracle_common::instance::Instance;
 use coracle_diagnosis::status::StatusView;
+use coracle_node::lock::DataDirLock;
 use coracle_server::admin::endpoints;
 use coracle_volume_operations::record::{NAMESPACE, Operation, Order};
 
@@ -21,6 +24,8 @@ use crate::cli::terminal::excerpt;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const START_TIMEOUT: Duration = Duration::from_secs(300);
+/// The longest time for which `--all-lost` waits for the grace period of the nodes.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Progress within the same step is printed this seldom.
 const PRINT_INTERVAL: Duration = Duration::from_secs(10);
 /// Applications that one line of progress names.
@@ -34,13 +39,20 @@ struct Observation {
 }
 
 pub(super) fn run(args: &RecoverArgs, journal: &Journal) -> anyhow::Result<ExitCode> {
-    let client = connect(args)?;
+    // The service of a package may still be starting.
+    let connect = || Client::open(&args.instance).and_then(|client| machines::list(&client).map(|_| client));
+    let client = retry(START_TIMEOUT, connect).context("reach the recovered server")?;
     let StatusView { problems, advice, .. } = client.invoke(endpoints::STATUS)?;
-    if let Some(drill) = problems.iter().chain(&advice).find(|finding| finding.code == Code::Drill) {
+    // The finding with a command says only that the drill runs no node.
+    if let Some(drill) = problems.iter().chain(&advice).find(|it| it.code == Code::Drill && it.command.is_none()) {
         bail!(
             "the old cluster seems to be running: {}\nStop its servers, run `coracle uninstall` here, and repeat this command.",
             drill.what
         );
+    }
+    retry(START_TIMEOUT, || require_own_node(&args.instance.data_dir))?;
+    if args.all_lost {
+        await_survivors(&client)?;
     }
     machines::delete_lost(args, &client)?;
     machines::print_commands(args, &client, &machines::list(&client)?)?;
@@ -55,8 +67,11 @@ pub(super) fn run(args: &RecoverArgs, journal: &Journal) -> anyhow::Result<ExitC
     print_line("");
     journal.omitted.iter().for_each(|what| print_line(format_args!("Not recovered: {}", excerpt(what))));
     unready.iter().for_each(|(name, why)| print_line(format_args!("Not ready: {name}: {}", excerpt(why))));
-    volumes.iter().for_each(|step| print_line(format_args!("Not ready: the volumes: {}", excerpt(step))));
-    if !unready.is_empty() || volumes.is_some() {
+    if machines.is_empty() {
+        ensure!(unready.is_empty(), "the cluster has no node for its applications: join one, and repeat this command");
+        print_line("The cluster has no node. Any volumes are restored once one has joined.");
+    } else if !unready.is_empty() || volumes.is_some() {
+        volumes.iter().for_each(|step| print_line(format_args!("Not ready: the volumes: {}", excerpt(step))));
         let waited = age(args.timeout.as_secs().try_into().unwrap_or(i64::MAX));
         bail!("nothing has made progress for {waited}; the server keeps trying, and this command can be repeated");
     }
@@ -73,18 +88,41 @@ pub(super) fn run(args: &RecoverArgs, journal: &Journal) -> anyhow::Result<ExitC
     Ok(ExitCode::SUCCESS)
 }
 
-/// The service of a package may still be starting.
-fn connect(args: &RecoverArgs) -> anyhow::Result<Client> {
+fn retry<T>(timeout: Duration, attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
     let begin = Instant::now();
     loop {
-        match Client::open(&args.instance).and_then(|client| machines::list(&client).map(|_| client)) {
-            Err(_) if begin.elapsed() < START_TIMEOUT => std::thread::sleep(POLL_INTERVAL),
-            result => return result.context("reach the recovered server"),
+        match attempt() {
+            Err(_) if begin.elapsed() < timeout => std::thread::sleep(POLL_INTERVAL),
+            result => return result,
         }
     }
 }
 
-/// Returns when all is ready, or nothing has made progress for `--timeout`. A pod that keeps crashing makes none.
+/// Until it has reported, the node of this server looks like a lost one.
+fn require_own_node(data_dir: &Path) -> anyhow::Result<()> {
+    let run_dir = Instance::of(data_dir).run_dir();
+    let report = DataDirLock::holder(data_dir).and_then(|pid| findings::read_file(&run_dir, pid));
+    ensure!(
+        report.is_none_or(|report| report.node_ready != Some(false)),
+        "the node of this server is not ready; run `coracle status` for the cause, and repeat this command"
+    );
+    Ok(())
+}
+
+/// A node that has survived needs some time to find the server. Its deletion would replace its volumes with their backups.
+fn await_survivors(client: &Client) -> anyhow::Result<()> {
+    let is_any_awaited = || anyhow::Ok(machines::list(client)?.iter().any(|machine| machine.is_awaited));
+    if is_any_awaited()? {
+        print_line("Waiting up to a minute for nodes that have survived");
+    }
+    let begin = Instant::now();
+    while begin.elapsed() < REPORT_TIMEOUT && is_any_awaited()? {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Returns when nothing is left to wait for, or nothing has made progress for `--timeout`. A pod that keeps crashing makes none.
 fn follow(args: &RecoverArgs, client: &Client) -> anyhow::Result<Observation> {
     let (mut progressed, mut fewest, mut step) = (Instant::now(), usize::MAX, None);
     let mut printed: Option<(String, Instant)> = None;
@@ -98,8 +136,7 @@ fn follow(args: &RecoverArgs, client: &Client) -> anyhow::Result<Observation> {
             fewest = fewest.min(missing);
             step.clone_from(&now.volumes);
         }
-        let is_ready = observed.as_ref().is_ok_and(|now| now.unready.is_empty() && now.volumes.is_none());
-        if is_ready || progressed.elapsed() > args.timeout {
+        if observed.as_ref().is_ok_and(Observation::is_final) || progressed.elapsed() > args.timeout {
             return observed;
         }
         let line = observed.map_or_else(|error| format!("Waiting for the server: {error:#}"), |now| now.summary());
@@ -130,6 +167,11 @@ fn observe(args: &RecoverArgs, client: &Client) -> anyhow::Result<Observation> {
 }
 
 impl Observation {
+    /// All is ready, or the cluster has no node that could ever make it so.
+    fn is_final(&self) -> bool {
+        self.machines.is_empty() || (self.unready.is_empty() && self.volumes.is_none())
+    }
+
     fn summary(&self) -> String {
         let mut awaited = Vec::from_iter(self.unready.keys().take(NAMED_MAX).cloned());
         if self.unready.len() > NAMED_MAX {
@@ -137,5 +179,19 @@ impl Observation {
         }
         awaited.extend(self.volumes.iter().map(|step| format!("the volumes ({step})")));
         format!("Waiting for {}", awaited.join(", "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_volumes_are_awaited_only_if_the_cluster_has_a_node() {
+        let volumes = Some("Starting".to_owned());
+        let mut observed = Observation { machines: Vec::new(), volumes, unready: Unready::new() };
+        assert!(observed.is_final());
+        observed.machines.push(Machine { is_unseen: true, ..Machine::default() });
+        assert!(!observed.is_final());
     }
 }
