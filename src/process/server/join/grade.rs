@@ -19,7 +19,7 @@ pub enum TokenRole {
     Agent,
     /// Agents, for a time.
     Bootstrap,
-    /// The same, also in place of nodes that have not reported since a restore.
+    /// The same, also in place of agents that have not reported since a restore.
     Replacement,
     /// The node of this name, which has joined before.
     Node(String),
@@ -95,11 +95,12 @@ pub fn refused(why: String) -> Status {
 }
 
 impl TokenRole {
-    /// Why its holder may claim the name of a node.
-    pub fn proof(&self) -> Proof {
+    /// Why its holder may claim the name of a node. A token for agents must not lead to the pods and volumes of a server.
+    pub fn proof(&self, is_name_of_server: bool) -> Proof {
         match self {
-            TokenRole::Server | TokenRole::Replacement => Proof::Replacement,
-            TokenRole::Agent | TokenRole::Bootstrap => Proof::Token,
+            TokenRole::Server => Proof::Replacement,
+            TokenRole::Replacement if !is_name_of_server => Proof::Replacement,
+            TokenRole::Agent | TokenRole::Bootstrap | TokenRole::Replacement => Proof::Token,
             TokenRole::Node(_) => Proof::Certificate,
         }
     }
@@ -185,6 +186,9 @@ mod tests {
         assert_eq!(grade(good).unwrap_err().message(), "the bootstrap token expired at 2025-12-31T00:00:00Z");
         // Without the secret there is nothing to learn, not even that the token was one.
         assert!(grade("Bearer abcdef.0000000000000000").unwrap_err().message().contains("not known"));
+        let proofs = |role: TokenRole| [false, true].map(|is_name_of_server| role.proof(is_name_of_server));
+        assert_eq!(proofs(TokenRole::Server), [Proof::Replacement; 2]);
+        assert_eq!(proofs(TokenRole::Replacement), [Proof::Replacement, Proof::Token]);
         assert!(TokenRole::Server.admits_server().is_ok());
         assert!(TokenRole::Agent.admits_server().unwrap_err().message().contains("agent token"));
         assert_eq!(TokenRole::Bootstrap.admits_server().unwrap_err().code(), 403);

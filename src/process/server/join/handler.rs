@@ -24,6 +24,7 @@ use coracle_common::routes::{self, Entrance};
 use coracle_http::places::network;
 use coracle_http::server::respond;
 use coracle_storage::objects::Objects;
+use coracle_storage::scan;
 use coracle_system_controllers::server_aliases;
 use coracle_tasks::fair::{Lane, Owner, Turn};
 use coracle_upgrade::cluster_version;
@@ -38,6 +39,7 @@ use super::{holders, short_token};
 use crate::cluster::Cluster;
 use crate::cluster_settings::{self, change};
 use crate::nat::{self, listing};
+use crate::own_node::ROLE;
 use crate::recovery::client_writes;
 use crate::revocation;
 use crate::rotation::missed;
@@ -137,7 +139,10 @@ impl JoinHandler {
                     let why = "nodeName: the certificate belongs to another node";
                     return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", why));
                 }
-                serde_json::to_vec(&self.agent(request, grade.proof()).await?)
+                let objects = Objects::new(self.cluster.node.store().clone());
+                let row = objects.row("", "nodes", "", &request.node_name).map_err(Status::internal)?;
+                let is_server = row.is_some_and(|row| scan::find(&row.value, &["metadata", "labels", ROLE]).is_some());
+                serde_json::to_vec(&self.agent(request, grade.proof(is_server)).await?)
             }
             _ => {
                 return Err(Status::new(
