@@ -64,7 +64,7 @@ pub use self::vantage::OwnServer;
 pub(crate) use self::vantage::{Standing, Vantage};
 use crate::Settings;
 use crate::isolation::{self, PodWriter, Written};
-use crate::node::{NodeMonitor, condition, is_out_of_sight, is_pending, mark_silent};
+use crate::node::{NodeMonitor, condition, is_awaited, is_out_of_sight, is_pending, mark_silent};
 
 /// The least `--failover-after`, and its default, in seconds.
 pub const DEFAULT_SECONDS: u32 = 15;
@@ -167,6 +167,12 @@ struct Round {
     rehearsal: Option<Rehearsal>,
 }
 
+/// Whether the node is Unknown because of its own silence. A restore, and an isolation that has ended, say nothing about it.
+fn is_marked_silent(node: &Node, is_reliable: bool) -> bool {
+    let is_excused = is_awaited(node) || (is_reliable && is_out_of_sight(node));
+    !is_excused && condition(node, "Ready").is_some_and(|ready| ready.status == "Unknown")
+}
+
 impl Failover {
     async fn run(self: Arc<Self>) {
         join_all(self.informers.iter().map(|informer| informer.synced())).await;
@@ -238,8 +244,7 @@ impl Failover {
             }
         }
         let is_reliable = self.vantage.is_reliable();
-        let is_mark_outdated = is_reliable && is_out_of_sight(&node);
-        let is_marked = !is_mark_outdated && condition(&node, "Ready").is_some_and(|ready| ready.status == "Unknown");
+        let is_marked = is_marked_silent(&node, is_reliable);
         let is_dead = (!is_marked || !stateless.is_empty()) && self.is_dead(round, name).await;
         if !is_marked && (is_dead || !expired.is_empty()) {
             tracing::warn!(node = name, "a machine is lost; its node becomes NotReady");

@@ -206,6 +206,15 @@ fn the_default_applies_to_new_clusters_with_the_usual_grace_period() {
 }
 
 #[test]
+fn a_node_that_only_a_restore_has_made_unknown_is_examined_like_a_ready_one() {
+    for (reason, expected) in [("ClusterRestored", false), ("NotSeenSinceRestore", true), ("NodeStatusUnknown", true)] {
+        let status = json!({"conditions": [{"type": "Ready", "status": "Unknown", "reason": reason}]});
+        let node: Node = object(&NODES, "n0", json!({"status": status})).decode().unwrap();
+        assert_eq!(is_marked_silent(&node, true), expected, "{reason}");
+    }
+}
+
+#[test]
 fn an_object_that_cannot_be_decoded_keeps_only_its_own_pods() {
     let mut inventory = nodes(&["10.0.0.1", "10.0.0.2"]);
     add(&mut inventory, &PERSISTENT_VOLUME_CLAIMS, "bad", json!({"spec": {"volumeName": 1}}));

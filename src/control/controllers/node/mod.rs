@@ -169,7 +169,7 @@ pub(crate) fn is_out_of_sight(node: &Node) -> bool {
 }
 
 /// Whether only a restore has made it Unknown, and its grace period has not ended.
-fn is_awaited(node: &Node) -> bool {
+pub(crate) fn is_awaited(node: &Node) -> bool {
     condition(node, "Ready").is_some_and(|ready| ready.reason.as_deref() == Some(CLUSTER_RESTORED))
 }
 
