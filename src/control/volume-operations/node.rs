@@ -110,7 +110,7 @@ impl Cluster {
         }
     }
 
-    /// The condition Ready lags behind a node's death, and is that of the snapshot after a restore.
+    /// The condition Ready lags behind a node's death, and behind its return after a restore.
     pub async fn responds(&self, node: &str) -> bool {
         self.inspect(node, probe()).await.is_ok()
     }

@@ -7,6 +7,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Key;
+use coracle_apimachinery::conditions;
+use coracle_apimachinery::failover::is_unseen_since_restore;
 use coracle_controller_runtime::ReconcileError;
 use coracle_controllers::local_path::Site;
 use coracle_volume_types::{Contents, Place};
@@ -240,7 +242,15 @@ impl Run {
                 let is_replaced = is_new_machine && former_servers.contains(node);
                 begun.elapsed() < if is_replaced { wait.min(SERVER_WAIT) } else { wait }
             };
-            let awaited: Vec<_> = census.absent.iter().filter(is_awaited).collect();
+            // A node responds before it reports, and until then its pods cannot be stopped or placed.
+            let is_unseen = |name: &&String| {
+                let status = cluster.node(name).ok().and_then(|node| node.status).unwrap_or_default();
+                is_unseen_since_restore(
+                    conditions::find(&status.conditions, "Ready").and_then(|it| it.reason.as_deref()),
+                )
+            };
+            let unseen = census.present.iter().filter(is_unseen);
+            let awaited: Vec<_> = census.absent.iter().chain(unseen).filter(is_awaited).collect();
             match awaited[..] {
                 [] if census.present.iter().any(|node| cluster.is_ready(node)) => return census,
                 [] => self.progress("Waiting for a node".to_owned()),
