@@ -80,7 +80,7 @@ impl Firm {
         std::fs::write(firm.path("server.yaml"), firm.server_settings()).unwrap();
         let settings = firm.path("server.yaml");
         firm.machines().into_iter().for_each(|machine| firm.equip(machine, &settings));
-        firm.import_public_images(&firm.machines());
+        firm.import_public_images();
         firm.machines().into_iter().for_each(|machine| firm.start(machine));
         firm
     }
@@ -159,8 +159,8 @@ volume-backup-schedule-cron: ''
     }
 
     /// This stands in for the public registries, which the machines cannot reach.
-    pub fn import_public_images(&self, machines: &[usize]) {
-        let data_dirs: Vec<_> = machines.iter().map(|machine| self.host(*machine).data_dir()).collect();
+    fn import_public_images(&self) {
+        let data_dirs: Vec<_> = self.machines().into_iter().map(|machine| self.host(machine).data_dir()).collect();
         import_postgres_into(self.path("postgres"), &data_dirs);
         data_dirs.iter().for_each(|data_dir| import_restic(data_dir, RESTIC));
     }

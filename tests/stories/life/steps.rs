@@ -49,8 +49,6 @@ fn fill_disk(firm: &mut Firm, victim: usize) {
     std::fs::remove_file(&file).unwrap();
     let has_room = format!("wait node/{name} --for=condition=DiskPressure=False --timeout=30s");
     firm.until("the pressure has ended", |firm| firm.try_kubectl(&has_room));
-    // The node has removed its unused images.
-    firm.import_public_images(&[victim]);
 }
 
 fn lose_machine(firm: &mut Firm, victim: usize) {
@@ -123,7 +121,8 @@ fn recover(firm: &mut Firm) {
     let mut lines = BufReader::new(first.0.stdout.take().unwrap()).lines().map(Result::unwrap);
     let printed = Vec::from_iter(lines.by_ref().take_while(|line| !line.starts_with(END_OF_COMMANDS))).join("\n");
     println!("{printed}");
-    for machine in machines_but(firm, 0) {
+    // The agent comes first, because all volumes wait for it.
+    for machine in [firm.agent, firm.servers[1], firm.servers[2]] {
         run(&mut on(machine, &arguments_for(&printed, &firm.host(machine).name)));
     }
     lines.for_each(|line| println!("{line}"));
