@@ -10,7 +10,7 @@ use coracle_host::events::EventType;
 
 use super::disk::Crisis;
 use super::growth::{Growth, Level};
-use super::signals::{self, Resource, Signal, Thresholds};
+use super::signals::{self, Signal, Thresholds};
 use super::{EvictionManager, GRACE, INTERVAL};
 
 impl EvictionManager {
@@ -53,13 +53,14 @@ impl EvictionManager {
         let folder = base.to_owned();
         let read = coracle_tasks::spawn_blocking(move || signals::read_disks(&folder, &folder));
         let (observations, defaults) = (read.await.unwrap_or_default(), Thresholds::default());
-        let Some(seen) = observations.get(&Signal::NodeFs).copied() else { return };
+        if !observations.contains_key(&Signal::NodeFs) {
+            return;
+        }
         let shortage = defaults.met(&observations).first().copied();
-        let level = Level {
-            available: seen.available,
-            threshold: defaults.amount(Signal::NodeFs, seen.capacity),
-            is_short: shortage.is_some_and(|it| it.signal.resource() == Resource::Disk),
-        };
+        let level = Level::of(&observations, &|resource, _, capacity| {
+            let is_short = shortage.is_some_and(|it| it.signal.resource() == resource);
+            (defaults.amount(super::disk::signals_of(resource)[0], capacity), is_short)
+        });
         growth.update(&self.context.config.agent_dir(), base, level).await;
         let Some(shortage) = shortage else { return };
         let crisis = Crisis { disk: base, shortage, goal: Goal::Relief, grace: GRACE };

@@ -56,6 +56,15 @@ impl Consumer for EvictionManager {
     }
 }
 
+/// Those of the node's files and of its images.
+pub(super) fn signals_of(resource: Resource) -> [Signal; 2] {
+    if resource == Resource::Inodes {
+        [Signal::NodeFsInodes, Signal::ImageFsInodes]
+    } else {
+        [Signal::NodeFs, Signal::ImageFs]
+    }
+}
+
 fn old_logs(agent_dir: PathBuf) -> Item<'static> {
     let mut usage = FilesystemUsage::default();
     stats::measure(&agent_dir.join(deleted_pods::FOLDER), &mut usage);
@@ -82,12 +91,9 @@ impl EvictionManager {
             {
                 *writers = Default::default();
             }
-            let level = observations.get(&Signal::NodeFs).map_or_else(Level::default, |seen| Level {
-                available: seen.available,
-                threshold: self.thresholds.highest(&[Signal::NodeFs, Signal::ImageFs], seen.capacity),
-                is_short: due
-                    .iter()
-                    .any(|(it, _)| it.signal.resource() == Resource::Disk && seen.available < it.threshold),
+            let level = Level::of(&observations, &|resource, available, capacity| {
+                let is_short = due.iter().any(|(it, _)| it.signal.resource() == resource && available < it.threshold);
+                (self.thresholds.highest(&signals_of(resource), capacity), is_short)
             });
             growth.update(&agent_dir, &agent_dir, level).await;
             let mut is_busy = due.is_empty() && level.is_near();
@@ -143,16 +149,22 @@ impl EvictionManager {
         mut items: Vec<Item<'a>>,
     ) -> Option<Outcome> {
         items.extend(room::survey(crisis.disk, Kind::OldLogs).await);
-        let may_stop = self.watches_disk() && crisis.shortage.signal.resource() == Resource::Disk;
+        let resource = crisis.shortage.signal.resource();
+        let may_stop = self.watches(resource) && resource == growth.resource();
         for found in self.active().into_iter().filter(|found| may_stop && !rank::is_critical(&found.pod)) {
             let uid = containers::uid(&found.pod).to_owned();
             let Some(volume) = growth.overgrown().find(|volume| volume.pods.contains(&uid)) else { continue };
+            let (bytes, inodes) = volume.size.map_or((0, 0), |size| (size.bytes, size.inodes));
+            let (share, held) = if resource == Resource::Inodes {
+                ("the share of inodes of ", format!("{inodes} files"))
+            } else {
+                ("", format_size(bytes))
+            };
             let message = format!(
-                "{}The volume of claim {} keeps growing beyond its {} and holds {}. Its data is kept. ",
+                "{}The volume of claim {} keeps growing beyond {share}its {} and holds {held}. Its data is kept. ",
                 rank::message(&crisis.shortage, &found.pod, None),
                 volume.claim,
                 format_size(volume.requested.unwrap_or_default()),
-                format_size(volume.size.map_or(0, |size| size.bytes)),
             );
             items.push(Item::new(Kind::OvergrownPod, Amount::default(), async move {
                 growth::note_stop(&self.context.config.agent_dir(), crisis.disk);
@@ -170,7 +182,11 @@ impl EvictionManager {
 
     /// Whether the settings evict pods for the bytes of a disk.
     pub(super) fn watches_disk(&self) -> bool {
-        [Signal::NodeFs, Signal::ImageFs].into_iter().any(|signal| self.thresholds.amount(signal, u64::MAX) > 0)
+        self.watches(Resource::Disk)
+    }
+
+    fn watches(&self, resource: Resource) -> bool {
+        signals_of(resource).into_iter().any(|signal| self.thresholds.amount(signal, u64::MAX) > 0)
     }
 
     /// The next pod in rank of those whose eviction would free the disk, and the pod that keeps filling it.

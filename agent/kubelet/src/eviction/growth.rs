@@ -1,5 +1,7 @@
 //! Finds a volume that keeps growing beyond its claim, on one disk.
 //!
+//! If the disk lacks inodes rather than bytes, each counts as the disk's bytes per inode, so a claim has its share of them.
+//!
 //! Stopping its pod frees nothing, so the disk stays short. If only copies were then purged, the pod would return and take their
 //! room too. A marker therefore holds them back until the shortage ends or no volume exceeds its claim, also across restarts.
 
@@ -11,6 +13,8 @@ use std::time::{Duration, Instant};
 
 use coracle_common::room::{self, Amount, SIGNIFICANT};
 use coracle_volumes::sizes::{Measured, Size, Sizes};
+
+use super::signals::{Observations, Resource, Signal};
 
 /// Volumes are followed from when the disk has less than so many times its threshold.
 const NEAR_FACTOR: u64 = 4;
@@ -24,11 +28,35 @@ const DECISION_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::
 pub(super) struct Level {
     pub available: u64,
     pub threshold: u64,
-    /// It lacks bytes, and the grace period of that is over.
+    /// It lacks room, and the grace period of that is over.
     pub is_short: bool,
+    /// The bytes for which an inode counts, if the level is that of inodes.
+    inode_bytes: Option<u64>,
 }
 
 impl Level {
+    /// That of the scarcer resource. `judge` gets a resource with what is available and its capacity, and returns its threshold
+    /// and whether it is short.
+    pub fn of(observations: &Observations, judge: &dyn Fn(Resource, u64, u64) -> (u64, bool)) -> Self {
+        let Some(disk) = observations.get(&Signal::NodeFs) else { return Self::default() };
+        let (threshold, is_short) = judge(Resource::Disk, disk.available, disk.capacity);
+        let bytes = Self { available: disk.available, threshold, is_short, inode_bytes: None };
+        let Some(seen) = observations.get(&Signal::NodeFsInodes).filter(|seen| seen.capacity > 0) else { return bytes };
+        let (threshold, is_short) = judge(Resource::Inodes, seen.available, seen.capacity);
+        let unit = (disk.capacity / seen.capacity).max(1);
+        let [available, threshold] = [seen.available, threshold].map(|count| count.saturating_mul(unit));
+        let inodes = Self { available, threshold, is_short, inode_bytes: Some(unit) };
+        if (inodes.is_short, inodes.is_near()) > (bytes.is_short, bytes.is_near()) { inodes } else { bytes }
+    }
+
+    /// A measurement in the unit of this level. `last` is the previous result for its volume.
+    fn convert(self, size: Size, last: Option<Size>) -> Size {
+        let Some(unit) = self.inode_bytes else { return size };
+        let bytes = size.inodes.saturating_mul(unit);
+        let growth = last.map_or(0, |last| bytes.saturating_sub(last.bytes));
+        Size { bytes, growth, ..size }
+    }
+
     pub fn is_near(self) -> bool {
         self.available < self.threshold.saturating_mul(NEAR_FACTOR)
     }
@@ -92,6 +120,13 @@ impl Growth {
     }
 
     fn observe(&mut self, volumes: Vec<Measured>, level: Level, now: Instant) {
+        if level.inode_bytes.is_some() != self.level.inode_bytes.is_some() {
+            self.restart();
+            self.short_since = None;
+        }
+        // Some file systems vary their number of inodes, and measurements must stay comparable.
+        let unit = level.inode_bytes.and(self.level.inode_bytes).or(level.inode_bytes);
+        let level = Level { inode_bytes: unit, ..level };
         let mut before = std::mem::take(&mut self.volumes);
         self.level = level;
         self.is_idle = !level.is_near();
@@ -100,11 +135,17 @@ impl Growth {
         let Some(since) = self.near_since else { return };
         for volume in volumes {
             let Some(size) = volume.size else { continue };
+            let size = level.convert(size, before.get(&volume.path).map(|track| track.size));
             let (base, spurt) = before.remove(&volume.path).map_or((None, None), |track| (track.base, track.spurt));
             let base = base.or((size.at >= since).then_some((size, level.available)));
             let spurt = if size.growth > 0 { Some(size) } else { spurt };
             self.volumes.insert(volume.path.clone(), Track { volume, size, base, spurt });
         }
+    }
+
+    /// What it follows.
+    pub fn resource(&self) -> Resource {
+        if self.level.inode_bytes.is_some() { Resource::Inodes } else { Resource::Disk }
     }
 
     /// The volumes that exceed their claims and fill the disk.
@@ -187,7 +228,8 @@ mod tests {
                 size: Some(size),
                 ..Measured::default()
             };
-            let level = Level { available: available * MIB, threshold: 40 * MIB, is_short: *available < 40 };
+            let level =
+                Level { available: available * MIB, threshold: 40 * MIB, is_short: *available < 40, inode_bytes: None };
             growth.observe(vec![volume], level, now);
         }
         (growth.overgrown().count() == 1, growth.is_undecided(now))
@@ -200,6 +242,22 @@ mod tests {
         assert!(!verdict(&[(20, 100), (50, 70), (85, 35)]).0, "it is within its claim");
         assert!(!verdict(&[(200, 150), (210, 140), (210, 20)]).0, "another file has taken the room");
         assert!(!verdict(&[(200, 70), (230, 41), (230, 45)]).0, "the disk is not short");
+    }
+
+    #[test]
+    fn a_claim_has_its_share_of_the_inodes() {
+        for (first, is_overgrown) in [(200, true), (20, false)] {
+            let (mut growth, mut now) = (Growth::default(), Instant::now());
+            for (added, available) in [(0, 100), (30, 70), (65, 35)] {
+                now += Duration::from_secs(2);
+                let size = Some(Size { bytes: 0, inodes: first + added, growth: 0, at: now });
+                let volume = Measured { requested: Some(100 * MIB), size, ..Measured::default() };
+                let is_short = available < 40;
+                let level = Level { available: available * MIB, threshold: 40 * MIB, is_short, inode_bytes: Some(MIB) };
+                growth.observe(vec![volume], level, now);
+            }
+            assert_eq!((growth.resource(), growth.overgrown().count() == 1), (Resource::Inodes, is_overgrown));
+        }
     }
 
     #[test]

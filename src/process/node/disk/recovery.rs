@@ -9,7 +9,7 @@
 //!
 //! Only the store knows which images are needed, so no other file of an image goes.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -38,8 +38,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(1800));
 /// Bytes for a log segment and a checkpoint.
 const WORKING_ROOM: u64 = 4 << 20;
-/// A restore is pending or has just taken place, and its snapshot may list files that are in the trash.
-const RESTORE_NOTES: [&str; 2] = ["server/again.json", "server/restored.json"];
+/// A restore is pending, and its snapshot may list files that are in the trash.
+const PENDING_RESTORE: &str = "server/again.json";
+/// Written by a restore. It stays for as long as the server runs no node.
+const LAST_RESTORE: &str = "server/restored.json";
 /// Within the range of `off_t` on every architecture.
 const MAX_ROOM: u64 = 1 << 30;
 
@@ -142,7 +144,7 @@ impl Disk {
 
     /// Returns whether anything was gained.
     fn step(&self, fault: Fault, wanted: u64) -> bool {
-        if self.empty_trash() || coracle_kubelet::deleted_pods::purge(&self.data_dir.join("agent")) {
+        if empty_trash(&self.data_dir) || coracle_kubelet::deleted_pods::purge(&self.data_dir.join("agent")) {
             sleep(SETTLE_TIME);
             return true;
         }
@@ -159,19 +161,6 @@ impl Disk {
         let is_last_resort = self.is_server && self.reserve().parts() == 0;
         let evict = |shortage| pods.evict_first(&shortage, if is_last_resort { 0 } else { least_gain(&shortage) });
         shortage.is_some_and(evict) || self.release(&pods, shortage, fault, wanted) || self.purge_deleted(fault, wanted)
-    }
-
-    /// Returns whether a file was removed.
-    fn empty_trash(&self) -> bool {
-        let images = self.data_dir.join("server/images");
-        let is_restoring = RESTORE_NOTES.iter().any(|note| self.data_dir.join(note).exists());
-        if is_restoring || !room::frees_space_for(&images, &self.data_dir) {
-            return false;
-        }
-        let list =
-            |folder: PathBuf| std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-        let trash = list(images).flat_map(|namespace| list(namespace.join("trash")));
-        trash.filter(|file| std::fs::remove_file(file).is_ok()).count() > 0
     }
 
     /// Returns whether that has made room.
@@ -212,5 +201,38 @@ impl Disk {
                 return has_room;
             }
         }
+    }
+}
+
+/// Spares what a restored snapshot may list: the files that went to the trash before the restore. Returns whether one was removed.
+fn empty_trash(data_dir: &Path) -> bool {
+    let images = data_dir.join("server/images");
+    if data_dir.join(PENDING_RESTORE).exists() || !room::frees_space_for(&images, data_dir) {
+        return false;
+    }
+    let modified = |path: &Path| path.metadata().and_then(|found| found.modified()).ok();
+    let restored = modified(&data_dir.join(LAST_RESTORE));
+    let list = |folder: PathBuf| std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let trash = list(images).flat_map(|namespace| list(namespace.join("trash")));
+    trash.filter(|file| modified(file) > restored && std::fs::remove_file(file).is_ok()).count() > 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_protects_only_what_was_in_the_trash_before_it() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(dir.path().join("server/images/shop/trash")).unwrap();
+        let files = ["server/images/shop/trash/old", LAST_RESTORE, "server/images/shop/trash/new"];
+        for (file, seconds) in files.into_iter().zip([10, 20, 30]) {
+            let time = std::time::UNIX_EPOCH + Duration::from_secs(seconds);
+            std::fs::File::create(dir.path().join(file)).unwrap().set_modified(time).unwrap();
+        }
+        assert!(empty_trash(dir.path()));
+        assert_eq!(files.map(|file| dir.path().join(file).exists()), [true, true, false]);
+        std::fs::remove_file(dir.path().join(LAST_RESTORE)).unwrap();
+        assert!(empty_trash(dir.path()));
     }
 }
