@@ -126,11 +126,21 @@ impl Run {
             if done.contains(&first) {
                 continue;
             }
-            let group =
-                self.cluster.group(&first, Tie::Moment, &|other| other.is_wanted() || named.contains(&other.claim));
+            let is_member = |other: &Volume| other.is_wanted() || named.contains(&other.claim);
+            let mut group = self.cluster.group(&first, Tie::Moment, &is_member);
+            let mut refusal = None;
+            // A node that cannot back up a host's folder still backs up the other volumes of its pods.
+            let host = group.as_ref().ok().and_then(|all| all.iter().find(|it| it.is_host)).cloned();
+            if let Some(host) = host
+                && Box::pin(self.cluster.is_too_old_for(&host)).await
+            {
+                let is_host = self.cluster.volume(&first).is_ok_and(|it| it.is_host);
+                group = self.cluster.group(&first, Tie::Moment, &|it| it.is_host == is_host && is_member(it));
+                refusal = is_host.then(|| Failure::Refused(Refusal::OldNode(host.site.node.clone())));
+            }
             let claims = group.as_deref().map_or(vec![first], claims_of);
             done.extend(claims.clone());
-            Box::pin(batch.add(claims, group.err())).await;
+            Box::pin(batch.add(claims, group.err().or(refusal))).await;
         }
         Box::pin(batch.finish()).await
     }

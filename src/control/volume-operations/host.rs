@@ -6,14 +6,15 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use coracle_apimachinery::client::Key;
-use coracle_apimachinery::client::resource::PERSISTENT_VOLUMES;
+use coracle_apimachinery::client::resource::{NODES, PERSISTENT_VOLUMES};
+use coracle_apimachinery::client::{JSON, Key};
 use coracle_apimachinery::selector;
 use coracle_controllers::local_path::Site;
-use coracle_volume_types::{Action, Contents, DATA_SEEN, HostFolder, LEASE, Reply, STAGING};
+use coracle_volume_types::{Action, Contents, DATA_SEEN, HostFolder, LEASE, Reply, Request, STAGING, WORK};
+use http::Method;
 use k8s_openapi::api::core::v1::{NodeSelector, PersistentVolume};
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::Backup;
 use crate::cluster::{Cluster, Failure, Outcome, decode};
@@ -126,6 +127,17 @@ impl Cluster {
             Reply::Examined(folder) => Ok(folder),
             _ => Err(unexpected()),
         }
+    }
+
+    /// Whether its node runs 08d1eb75, which rejects [`Action::Examine`] as a bad request.
+    pub async fn is_too_old_for(&self, volume: &Volume) -> bool {
+        let (node, action) = (&volume.site.node, Action::Examine { place: volume.place(), seen: volume.data_seen() });
+        let Ok(body) = serde_json::to_vec(&Request { workspace: String::new(), action }) else { return false };
+        let path = format!("{}/proxy/coracle/local-path/{WORK}", NODES.object("", node));
+        let sent = async {
+            self.api.client().send(Method::POST, &path, JSON, body).await.is_err_and(|it| it.code() == Some(400))
+        };
+        self.is_ready(node) && timeout(LEASE / 4, sent).await.unwrap_or(false) && self.responds(node).await
     }
 
     /// From then on, no pod starts on a missing folder, or on the empty one of a later machine.

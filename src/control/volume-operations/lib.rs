@@ -112,6 +112,9 @@ pub trait Host: Send + Sync {
     /// Whether the bucket is known to hold no repository.
     fn lacks_bucket_repository(&self) -> BoxFuture<'_, bool>;
 
+    /// Whether this server sees a mount point without its disk at the folder of the repository. This blocks.
+    fn is_disk_absent(&self, folder: &str) -> bool;
+
     /// The [`Situation::recovery`] is recorded in the cluster.
     fn forget_recovery(&self);
 }

@@ -39,7 +39,7 @@ pub struct Claim {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum Order {
-    /// Without claims, of all that have not opted out. `may_init`: a repository that has disappeared is created anew.
+    /// Without claims, of all that are wanted. `may_init`: a repository that has disappeared is created anew.
     Backup {
         claims: Vec<Claim>,
         may_init: bool,

@@ -147,6 +147,13 @@ pub(crate) enum Refusal {
     Drill,
     #[error("node {node} lacks the directory {path} of volume-backup: mount or create it")]
     NotMounted { node: String, path: String },
+    #[error(
+        "{0} has no repository, and its disk seems not to be mounted; mount it, or run `coracle volume dismiss --all` \
+         if no volume was ever backed up"
+    )]
+    RepositoryDiskAbsent(String),
+    #[error("node {0} runs an older version, which cannot back up a local or hostPath volume; upgrade it")]
+    OldNode(String),
     #[error("the passphrase does not open the repository; use the one that it was created with, or another folder")]
     WrongPassphrase,
     #[error("restic's list of snapshots is too long; remove some with `restic forget`")]

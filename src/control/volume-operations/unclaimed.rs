@@ -22,6 +22,7 @@ use tokio::time::sleep;
 use crate::catalog::{self, Backup, Receiver};
 use crate::cluster::{Cluster, Outcome, listed};
 use crate::record::{self, Choice, Claim, NAMESPACE, Operation, Order, STATE_MANAGER, STATUS};
+use crate::refusal::Refusal;
 use crate::run::{INTERVAL, POLL_INTERVAL, Run};
 
 /// Begins the name of the [`Order::List`] that searches the repository.
@@ -254,7 +255,14 @@ impl Run {
         };
         cluster.inspect_repository(folder, node).await?;
         let config = Place { base: folder.trim_end_matches('/').to_owned(), folder: "config".to_owned() };
-        Ok(!cluster.inspect(node, config).await?.exists)
+        if cluster.inspect(node, config).await?.exists {
+            return Ok(false);
+        }
+        let (host, path) = (cluster.host.clone(), folder.to_owned());
+        if coracle_tasks::spawn_blocking(move || host.is_disk_absent(&path)).await.unwrap_or(true) {
+            return Err(Refusal::RepositoryDiskAbsent(folder.to_owned()).into());
+        }
+        Ok(true)
     }
 
     /// Returns once the search has ended or failed.

@@ -178,6 +178,10 @@ impl Host for Volumes {
         async { matches!(self.offsite.has_volume_repository().await, Ok(false)) }.boxed()
     }
 
+    fn is_disk_absent(&self, folder: &str) -> bool {
+        coracle_backup::offsite::is_disk_absent(Path::new(folder))
+    }
+
     fn forget_recovery(&self) {
         if let Err(error) = note_recovery(&self.data_dir, None) {
             tracing::warn!(error = format!("{error:#}"), "failed to remove the note of a finished restore");

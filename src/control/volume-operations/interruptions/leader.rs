@@ -28,6 +28,10 @@ impl Host for Server {
         ready(false).boxed()
     }
 
+    fn is_disk_absent(&self, _: &str) -> bool {
+        false
+    }
+
     fn forget_recovery(&self) {}
 }
 

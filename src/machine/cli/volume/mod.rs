@@ -51,7 +51,7 @@ enum VolumeCommand {
     },
     /// Back up claims now, together with those that share their pods
     Backup {
-        /// Claims to back up (default: all that have not opted out, in --namespace if given)
+        /// Claims to back up (default: all that a schedule covers, in --namespace if given)
         #[arg(value_name = "CLAIM")]
         claims: Vec<String>,
         /// Create the repository anew if it has disappeared

@@ -208,6 +208,17 @@ fn is_bare_mount_point(path: &Path, mounts: &str) -> bool {
     ["/mnt", "/media"].iter().any(|top| path.starts_with(top)) && mount_points(path, mounts).is_empty()
 }
 
+/// Whether the folder of a volume repository seems to be what an absent disk has left on this machine. This blocks.
+pub fn is_disk_absent(repository: &Path) -> bool {
+    let Ok(real) = repository.canonicalize() else { return false };
+    let [fstab, mounts] = ["/etc/fstab", "/proc/self/mounts"].map(fs::read_to_string);
+    let is_accepted = repository.ends_with(VOLUMES) && repository.with_file_name(POINTS).exists();
+    mounts.is_ok_and(|mounts| {
+        unmounted(&real, &fstab.unwrap_or_default(), &mounts).is_some()
+            || (!is_accepted && is_bare_mount_point(&real, &mounts))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -80,6 +80,7 @@ use self::target::Target;
 use crate::Server;
 use crate::retention::{EXTRA_FORMER, Policy};
 
+pub use self::folder::is_disk_absent;
 pub use self::upload::Uploaded;
 
 /// Retention continues past a few copies that cannot be deleted, such as those under a legal hold.
