@@ -345,7 +345,11 @@ impl Run {
         match cluster.examine(&volume).await?.contents {
             _ if self.has_switched(&volume) => Ok(()),
             Contents::Files => {
-                self.result(format!("{claim} keeps the files that node {node} has in {}", volume.path()));
+                self.result(format!(
+                    "{claim} keeps the files that node {node} has in {}; if they are not its data, run \
+                     `coracle volume restore {claim}` before its next backup",
+                    volume.path()
+                ));
                 Ok(())
             }
             Contents::Empty if was_seen => Ok(()),
