@@ -384,7 +384,16 @@ hand_over() { # arguments
 	export INSTALL_CORACLE_VERSION INSTALL_CORACLE_BIN_DIR="$BIN_DIR"
 	unset INSTALL_CORACLE_URL INSTALL_CORACLE_PUBLIC_KEY
 	# When the script is piped, it is on standard input.
-	if [ "${1:-}" != recover ]; then "$CANDIDATE" install "$@" </dev/null; elif [ -f "$0" ]; then "$CANDIDATE" "$@"; else "$CANDIDATE" "$@" </dev/null; fi
+	if [ "${1:-}" != recover ]; then
+		"$CANDIDATE" install "$@" </dev/null
+	elif [ -f "$0" ]; then
+		"$CANDIDATE" "$@"
+	elif (: </dev/tty) 2>/dev/null; then
+		# It prompts for the passphrase.
+		"$CANDIDATE" "$@" </dev/tty
+	else
+		"$CANDIDATE" "$@" </dev/null
+	fi
 }
 
 main() {

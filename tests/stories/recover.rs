@@ -27,10 +27,11 @@ pub fn command(machine: &Machine) -> Command {
     command
 }
 
-/// The arguments of the command that `coracle recover` has printed for a node.
-pub fn arguments_for<'a>(printed: &'a str, node: &str) -> Vec<&'a str> {
-    let line = printed.lines().find_map(|line| line.strip_prefix(&format!("  {node}: sudo ")));
-    line.unwrap_or_else(|| panic!("no command for {node} in: {printed}")).split(' ').skip(1).collect()
+/// The token and the arguments of the command that `coracle recover` has printed for a node.
+pub fn printed_for<'a>(printed: &'a str, node: &str) -> (&'a str, Vec<&'a str>) {
+    let line = printed.lines().find_map(|line| line.strip_prefix(&format!("  {node}: CORACLE_TOKEN=")));
+    let mut words = line.unwrap_or_else(|| panic!("no command for {node} in: {printed}")).split(' ');
+    (words.next().unwrap(), words.skip(1).collect())
 }
 
 /// Stops the process that the installer has started, so that the story can start its own. The pods keep running.

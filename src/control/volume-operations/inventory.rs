@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use coracle_apimachinery::client::Resource;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
+use coracle_apimachinery::conditions;
+use coracle_apimachinery::failover::CLUSTER_RESTORED;
 use coracle_apimachinery::reading::Item;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
@@ -76,18 +78,25 @@ pub fn records<E>(scan: Scan<'_, E>) -> Result<Records, E> {
     Ok(records)
 }
 
-/// An unreadable node counts as ready, so that no finding advises giving up its data.
+/// An unreadable node counts as ready, so that no finding advises giving up its data. So does one that has had no time to report
+/// since a restore.
 pub fn ready_nodes<E>(scan: Scan<'_, E>) -> Result<ReadyNodes, E> {
     let mut nodes = ReadyNodes::new();
     scan(&NODES, "", &mut |item| {
         let node = item.decode::<Node>();
-        if node.as_ref().map_or(true, is_ready) {
-            let is_open = |node: &Node| node.spec.as_ref().is_none_or(|spec| spec.unschedulable != Some(true));
+        if node.as_ref().map_or(true, |node| is_ready(node) || is_awaited(node)) {
+            let is_open =
+                |node: &Node| is_ready(node) && node.spec.as_ref().is_none_or(|spec| spec.unschedulable != Some(true));
             nodes.insert(item.name.to_owned(), node.as_ref().is_ok_and(is_open));
         }
         node.map(drop)
     })?;
     Ok(nodes)
+}
+
+fn is_awaited(node: &Node) -> bool {
+    let ready = node.status.as_ref().and_then(|status| conditions::find(&status.conditions, "Ready"));
+    ready.is_some_and(|ready| ready.reason.as_deref() == Some(CLUSTER_RESTORED))
 }
 
 /// Reads [`Claims::volumes`].

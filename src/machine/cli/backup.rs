@@ -60,7 +60,7 @@ fn request<T: DeserializeOwned>(instance: &Instance, operation: Operation) -> an
 }
 
 fn take(instance: &Instance) -> anyhow::Result<()> {
-    let Uploaded { copy, omitted, totals, is_sealed_with_token, .. } = request(instance, Operation::Take)?;
+    let Uploaded { copy, omitted, advice, totals, is_sealed_with_token } = request(instance, Operation::Take)?;
     let mut parts = vec![format!("the objects ({})", size(copy.size))];
     for (kind, total) in totals {
         let name = match kind {
@@ -79,6 +79,9 @@ fn take(instance: &Instance) -> anyhow::Result<()> {
     print_line(format_args!("Needs    {secret}: keep it outside the cluster"));
     for what in &omitted {
         print_line(format_args!("Lacks    {what}"));
+    }
+    for what in &advice {
+        print_line(format_args!("Advice   {what}"));
     }
     ensure!(omitted.is_empty(), "the recovery point is incomplete");
     Ok(())

@@ -224,7 +224,13 @@ impl Invocation {
         let offsite = Offsite::without_server(Options::default(), Options::default(), PathBuf::new());
         let omitted = runtime()?.block_on(offsite.with_contents(contents).copy_images(&saved.path));
         self.remote_without_server(&operation)?;
-        Ok(vec![Uploaded { copy: saved.clone(), omitted, is_sealed_with_token: false, totals: Default::default() }])
+        Ok(vec![Uploaded {
+            copy: saved.clone(),
+            omitted,
+            advice: Vec::new(),
+            is_sealed_with_token: false,
+            totals: Default::default(),
+        }])
     }
 
     fn list(&self, output: Output) -> anyhow::Result<()> {

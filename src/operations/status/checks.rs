@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use coracle_apimachinery::conditions::find_json;
+use coracle_apimachinery::failover::CLUSTER_RESTORED;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_common::status::certificates::{CertificateState, CertificateView};
 use coracle_common::status::members::MemberHealth;
@@ -85,6 +87,20 @@ pub fn defer_to_dispute(servers: &[Finding], objects: &mut [Finding]) {
     for node in objects.iter_mut().filter(|one| one.code == Code::NodeUnreachable) {
         node.remedy = "choose which state to keep first: the machine may be on the other side of the reset".into();
         node.command = None;
+    }
+}
+
+/// A restore makes every node unknown, so its deletion is bad advice until it has had time to report.
+pub fn defer_to_restore(server: &Server, objects: &mut [Finding]) {
+    let is_awaited = |node: &Reference| {
+        let node = server.objects().get::<serde_json::Value>("", "nodes", "", &node.name).ok().flatten();
+        node.is_some_and(|node| find_json(&node, "Ready").is_some_and(|ready| ready["reason"] == CLUSTER_RESTORED))
+    };
+    for node in objects.iter_mut().filter(|one| one.code == Code::NodeUnreachable) {
+        if node.object.as_deref().is_some_and(is_awaited) {
+            node.remedy = "wait: the cluster has just been restored, and a running node reports within a minute".into();
+            node.command = None;
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use super::questions::{serves_every_row, status_names};
 use super::shop::machines_of;
 use crate::cluster::full_disk::fill;
 use crate::harness::{Background, run};
-use crate::recover::{self, END_OF_COMMANDS, arguments_for};
+use crate::recover::{self, END_OF_COMMANDS, printed_for};
 
 pub fn take(firm: &mut Firm, step: Step) {
     match step {
@@ -123,7 +123,8 @@ fn recover(firm: &mut Firm) {
     println!("{printed}");
     // The agent comes first, because all volumes wait for it.
     for machine in [firm.agent, firm.servers[1], firm.servers[2]] {
-        run(&mut on(machine, &arguments_for(&printed, &firm.host(machine).name)));
+        let (token, arguments) = printed_for(&printed, &firm.host(machine).name);
+        run(on(machine, &arguments).env("CORACLE_TOKEN", token));
     }
     lines.for_each(|line| println!("{line}"));
     assert!(first.0.wait().unwrap().success());

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{IDLE, IMAGE, PASSPHRASE, Site, UNSCHEDULED};
 use crate::cluster::hosts::Role;
 use crate::harness::{output, printed, run};
-use crate::recover::{END_OF_COMMANDS, arguments_for, command};
+use crate::recover::{END_OF_COMMANDS, command, printed_for};
 
 /// What the command prints in each of its steps.
 const STEPS: [&str; 6] =
@@ -92,7 +92,9 @@ fn one_command_for_each_machine_recovers_a_site_however_often_it_is_killed() {
     let states = site.kubectl(r#"get nodes -o jsonpath={..conditions[?(@.type=="Ready")].status}"#);
     assert_eq!(states, "Unknown Unknown Unknown True");
 
-    run(command(&site.cluster.hosts[replaced]).args(arguments_for(&text, "a1")).arg("--image-gc-high-threshold=100"));
+    let (token, mut arguments) = printed_for(&text, "a1");
+    arguments.push("--image-gc-high-threshold=100");
+    run(command(&site.cluster.hosts[replaced]).env("CORACLE_TOKEN", token).args(arguments));
     let url = text.lines().find_map(|line| line.split_once("coracle member locate ")).unwrap().1;
     site.cluster.hosts[survivor].coracle(&["member", "locate", url]).unwrap();
     let text = printed(&mut site.recover("", &["--lost=a3", "--timeout=3m"]));

@@ -77,16 +77,15 @@ pub(super) fn print_commands(args: &RecoverArgs, client: &Client, machines: &[Ma
     }
     let url = shell_word(&client.invoke(endpoints::URL)?.url);
     print_line("");
-    print_line("These nodes have not reported. Run each command on a new machine within a day, to replace that node:");
+    print_line("These nodes have not reported. To replace one, run its command as root on a new machine within a day:");
     if !servers.is_empty() {
         let token = token::expiring_for_servers(client, &args.instance.data_dir, TOKEN_LIFETIME)?;
         let options = args.s3.absolute_options()?;
         let flag = |key: Key| Some(format!(" --{}={}", s3::name_of(key), shell_word(options.get(key)?)));
         let source = shell_word(&args.destination) + &String::from_iter(PRINTED_S3_FLAGS.into_iter().filter_map(flag));
         for Machine { name, .. } in servers {
-            print_line(format_args!(
-                "  {name}: sudo ./coracle recover {source} --join {url} -- --node-name {name} --token {token}"
-            ));
+            let command = format!("sudo ./coracle recover {source} --join {url} -- --node-name {name}");
+            print_line(format_args!("  {name}: {}", with_token(&command, &token)));
         }
         print_line("A server also needs the passphrase, and the same mount or S3 keys as this one.");
     }
@@ -94,8 +93,8 @@ pub(super) fn print_commands(args: &RecoverArgs, client: &Client, machines: &[Ma
         let (usages, groups) = (["authentication".to_owned()], [REPLACEMENT_GROUP.to_owned()]);
         let token = token::create(client, TOKEN_LIFETIME, "coracle recover", &usages, &groups)?;
         for Machine { name, .. } in agents {
-            let arguments = format!("agent --server {url} --node-name {name} --token {token}");
-            print_line(format_args!("  {name}: {}", install::command_line(stamp(), &arguments)));
+            let arguments = format!("agent --server {url} --node-name {name}");
+            print_line(format_args!("  {name}: {}", with_token(&install::command_line(stamp(), &arguments), &token)));
         }
         print_line(format_args!(
             "An agent that has survived keeps its data, and needs only: sudo coracle member locate {url}"
@@ -104,4 +103,20 @@ pub(super) fn print_commands(args: &RecoverArgs, client: &Client, machines: &[Ma
     print_line("If a node will never return, repeat this command with --lost NODE, or with --all-lost.");
     print_line("");
     Ok(())
+}
+
+/// The command for a shell of root. An argument would show the token to `ps`, and sudo logs the variables that it is given too.
+fn with_token(command: &str, token: &str) -> String {
+    command.replacen("sudo ", &format!("CORACLE_TOKEN={} ", shell_word(token)), 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_token_is_a_variable_of_the_installer() {
+        assert_eq!(with_token("sudo ./coracle install agent", "a.b"), "CORACLE_TOKEN=a.b ./coracle install agent");
+        assert_eq!(with_token("curl URL | sudo sh -s - agent", "a.b"), "curl URL | CORACLE_TOKEN=a.b sh -s - agent");
+    }
 }

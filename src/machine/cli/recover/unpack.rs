@@ -39,8 +39,12 @@ pub(super) fn run(args: &RecoverArgs, unfinished: Option<Journal>) -> anyhow::Re
     // The configuration file that the command names may be the one that it is to write.
     let config = args.instance.config.clone().map(|file| if file.exists() { file } else { "/dev/null".into() });
     let instance = Instance { config, ..args.instance.clone() };
-    let offsite = s3::without_server(&instance, options.clone())?.with_secret(secret(&instance, &options)?);
     let source = unfinished.map_or_else(|| args.destination.clone(), |journal| journal.origin);
+    ensure!(
+        source.starts_with("s3://") || Path::new(&source).exists(),
+        "nothing was changed: {source}: no such file or folder; check that it is mounted"
+    );
+    let offsite = s3::without_server(&instance, options.clone())?.with_secret(secret(&instance, &options)?);
     let staging = data_dir.join("server/staging");
     let new_folders = Vec::from_iter(staging.ancestors().take_while(|folder| !folder.exists()));
     print_line(format_args!("Opening {source}"));

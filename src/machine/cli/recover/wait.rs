@@ -177,7 +177,9 @@ impl Observation {
         if self.unready.len() > NAMED_MAX {
             awaited.push(format!("{} more applications", self.unready.len() - NAMED_MAX));
         }
-        awaited.extend(self.volumes.iter().map(|step| format!("the volumes ({step})")));
+        for step in self.volumes.iter().map(ToString::to_string) {
+            awaited.push(if step.is_empty() { "the volumes".to_owned() } else { format!("the volumes ({step})") });
+        }
         format!("Waiting for {}", awaited.join(", "))
     }
 }

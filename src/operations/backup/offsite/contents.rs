@@ -58,6 +58,8 @@ pub struct Offers {
     pub files: Vec<File>,
     /// What it cannot offer, with the causes.
     pub omitted: Vec<String>,
+    /// What may be missing until an upgrade has ended. The point still counts as complete.
+    pub advice: Vec<String>,
 }
 
 impl Contents {

@@ -25,6 +25,8 @@ pub struct Index {
     pub files: Vec<File>,
     /// What could not even be listed, with the causes.
     pub omitted: Vec<String>,
+    /// See [`Offers::advice`](super::contents::Offers::advice).
+    pub advice: Vec<String>,
 }
 
 /// What a server was started with. Some values are secret.

@@ -14,6 +14,7 @@ use super::Offsite;
 use super::collection::Companion;
 use super::files::{Files, Stream};
 use super::index::{File, Index, Kind};
+use super::keys::Keys;
 use crate::snapshots::make_dir;
 
 /// The newest indexes that [`Offsite::node_files`] reads.
@@ -126,7 +127,7 @@ impl Point {
 }
 
 impl Offsite {
-    /// The files of nodes in the cluster's latest points, the newest of each name.
+    /// The files of nodes in the cluster's latest points, newest first. A name is repeated only with another note.
     ///
     /// # Errors
     /// The settings are invalid, or a request fails.
@@ -137,12 +138,16 @@ impl Offsite {
         // The index of a running or failed upload may list files that do not exist.
         let copies: HashSet<String> = files.storage.objects("").await?.into_iter().map(|object| object.name).collect();
         let mut indexes: Vec<_> = objects.iter().filter_map(|object| Companion::parse(&object.name)).collect();
-        indexes.retain(|it| it.key == Some(files.keys.id.as_str()) && copies.contains(it.copy));
+        let former = self.former_files()?;
+        let reader = |key: Option<&str>| former.iter().chain([&files]).find(|it| key == Some(it.keys.id.as_str()));
+        indexes.retain(|it| reader(it.key).is_some() && copies.contains(it.copy));
         indexes.truncate(MAX_INDEXES);
         let (mut names, mut found) = (HashSet::new(), Vec::new());
         for companion in indexes {
-            let listed = files.read_index(companion.copy).await?.unwrap_or_default().files;
-            found.extend(listed.into_iter().filter(|it| it.kind == Kind::Node && names.insert(it.name.clone())));
+            let Some(reader) = reader(companion.key) else { continue };
+            let listed = reader.read_index(companion.copy).await?.unwrap_or_default().files;
+            let is_new = |it: &File| it.kind == Kind::Node && names.insert((it.name.clone(), it.note.clone()));
+            found.extend(listed.into_iter().filter(is_new));
         }
         Ok(found)
     }
@@ -152,7 +157,26 @@ impl Offsite {
     /// # Errors
     /// The settings are invalid.
     pub async fn read(&self, file: &File) -> anyhow::Result<Stream> {
+        // Under the present key, its upload may be unfinished.
+        if let Some(stream) = Box::pin(self.read_former(file)).await {
+            return Ok(stream);
+        }
         Ok(self.files(self.storage()?)?.read(file))
+    }
+
+    /// The same, if the destination has the file under the key that a running CA rotation replaces.
+    pub async fn read_former(&self, file: &File) -> Option<Stream> {
+        let mut stream = self.former_files().ok()??.read(file);
+        let first = stream.try_next().await.ok()?;
+        Some(futures::stream::iter(first.map(Ok)).chain(stream).boxed())
+    }
+
+    /// The files under the other CA of a rotation. The cluster forgets that CA when the rotation ends.
+    fn former_files(&self) -> anyhow::Result<Option<Files>> {
+        let server = self.server()?;
+        let (Some(other), Some(cluster)) = (server.keys()?.other, server.identity()?) else { return Ok(None) };
+        let keys = Arc::new(Keys::new(&cluster.uid, &other.server_ca.key_pem())?);
+        Ok(Some(Files { storage: self.storage()?, keys }))
     }
 
     /// A file of the registry, from the directory of the snapshots or else from the destination.

@@ -30,8 +30,12 @@ pub(super) struct Record {
     /// The Secret that holds the settings.
     pub(super) secret: Option<String>,
     pub(super) last_good: Option<Snapshot>,
+    /// Takes the place of `last_good` in the file if that is in a folder. After a rollback, it would pass for a copy in S3.
+    pub(super) last_in_folder: Option<Snapshot>,
     /// What that copy lacks.
     pub(super) omitted: Vec<String>,
+    /// What it may lack until an upgrade has ended.
+    pub(super) advice: Vec<String>,
     /// Why the last upload failed.
     pub(super) failure: Option<String>,
     /// Why the retention after the last scheduled upload failed.
@@ -50,7 +54,17 @@ fn path(server: &Server) -> PathBuf {
 }
 
 fn read(path: &Path) -> Option<Record> {
-    serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+    decode(&std::fs::read(path).ok()?)
+}
+
+fn decode(bytes: &[u8]) -> Option<Record> {
+    let record: Record = serde_json::from_slice(bytes).ok()?;
+    Some(Record { last_good: record.last_good.or(record.last_in_folder), last_in_folder: None, ..record })
+}
+
+fn encode(mut record: Record) -> Vec<u8> {
+    record.last_in_folder = record.last_good.take_if(|copy| copy.path.is_absolute());
+    serde_json::to_vec(&record).unwrap_or_default()
 }
 
 /// Changes the record, writes it if it differs, and returns it.
@@ -66,7 +80,7 @@ pub(super) async fn update(server: &Server, change: impl FnOnce(&mut Record) + S
         *metrics::S3.lock() =
             Some(metrics::State { last_success: record.created(), is_failing: record.failure.is_some() });
         if before.as_ref() != Some(&record) {
-            let bytes = serde_json::to_vec(&record).unwrap_or_default();
+            let bytes = encode(record.clone());
             if let Err(error) = coracle_common::files::write_durably(&path, &bytes, 0o600) {
                 tracing::error!(%error, file = %path.display(), "failed to record the state of the S3 uploads");
             }
@@ -85,8 +99,8 @@ pub(super) async fn note_upload(server: &Server, uploaded: &anyhow::Result<Uploa
         Err(error) => tracing::warn!(error, "failed to upload a snapshot"),
     }
     update(server, move |record| match uploaded {
-        Ok(Uploaded { copy, omitted, .. }) => {
-            (record.last_good, record.omitted, record.failure) = (Some(copy), omitted, None)
+        Ok(Uploaded { copy, omitted, advice, .. }) => {
+            (record.last_good, record.omitted, record.advice, record.failure) = (Some(copy), omitted, advice, None);
         }
         Err(failure) => record.failure = Some(failure),
     })
@@ -169,8 +183,12 @@ impl Record {
             problems.push(Finding::coded(
                 Code::OffsiteIncomplete,
                 format!("the last backup of server {server} lacks {}", self.omitted.join("; ")),
-                "correct the cause, and run `coracle snapshot save` on that server",
+                "correct the cause, and run `coracle backup` on that server",
             ));
+        } else if !self.advice.is_empty() {
+            let what = format!("the last backup of server {server} may be incomplete: {}", self.advice.join("; "));
+            let remedy = "finish the upgrade, and run `coracle backup` on that server";
+            problems.push(Finding::coded(Code::OffsiteIncomplete, what, remedy).with_severity(Severity::Advice));
         }
         if let Some(failure) = &self.prune_failure {
             problems.push(Finding::coded(
@@ -227,6 +245,24 @@ mod tests {
         let record = Record { collection_refusal: Some("AccessDenied".into()), ..Record::default() };
         let findings = record.view("n1", Timestamp::now()).problems;
         assert_eq!(Vec::from_iter(findings.iter().map(Finding::is_problem)), [false]);
+    }
+
+    #[test]
+    fn a_node_of_an_older_version_gets_only_advice() {
+        let record = Record { advice: vec!["node a1 runs an older version".into()], ..Record::default() };
+        let findings = record.view("n1", Timestamp::now()).problems;
+        assert_eq!(Vec::from_iter(findings.iter().map(Finding::is_problem)), [false]);
+    }
+
+    #[test]
+    fn only_a_copy_in_s3_is_saved_where_the_previous_release_reads_it() {
+        for (path, is_visible) in [("s3://b/a", true), ("/nas/a", false)] {
+            let copy = Snapshot { name: "a".into(), path: path.into(), size: 1, created: String::new() };
+            let record = Record { last_good: Some(copy), ..Record::default() };
+            let bytes = encode(record.clone());
+            assert_eq!(serde_json::from_slice::<Record>(&bytes).unwrap().last_good.is_some(), is_visible);
+            assert_eq!(decode(&bytes), Some(record));
+        }
     }
 
     #[test]

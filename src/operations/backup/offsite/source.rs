@@ -217,6 +217,9 @@ impl Offsite {
                     return Ok((Arc::new(folder), found));
                 }
             }
+            if let Some(other) = neighbour_with_copies(path).await {
+                bail!("{source} holds no sealed snapshots of Coracle, but {} does", other.display());
+            }
             bail!("{source} holds no sealed snapshots of Coracle; check that it is mounted, or name a snapshot file");
         }
         let Some(rest) = source.strip_prefix(SCHEME) else {
@@ -243,6 +246,25 @@ impl Offsite {
         let found = choose(inner.as_ref(), "").await?;
         Ok(found.map_or_else(|| (storage, name.to_owned()), |found| (inner, found)))
     }
+}
+
+/// The parent or a child of a folder that holds copies, for a path that is one level off.
+async fn neighbour_with_copies(folder: PathBuf) -> Option<PathBuf> {
+    const MAX_CHILDREN: usize = 100;
+    let neighbours = coracle_tasks::spawn_blocking(move || {
+        let children = std::fs::read_dir(&folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        let children = children.take(MAX_CHILDREN).filter(|child| child.is_dir());
+        Vec::from_iter(folder.parent().map(Path::to_owned).into_iter().chain(children))
+    });
+    for path in neighbours.await.ok()? {
+        for folder in [path.clone(), path.join(IN_REPOSITORY)].map(Folder) {
+            let storage: &dyn Storage = &folder;
+            if storage.list("").await.is_ok_and(|copies| !copies.is_empty()) {
+                return Some(path);
+            }
+        }
+    }
+    None
 }
 
 /// Decrypts a copy with the first secret that fits, and returns that and the text of the cluster key.

@@ -44,6 +44,9 @@ pub struct Uploaded {
     /// What it lacks, with the causes.
     #[serde(default)]
     pub omitted: Vec<String>,
+    /// See [`Index::advice`].
+    #[serde(default)]
+    pub advice: Vec<String>,
     /// Whether the token opens it, and not a passphrase.
     #[serde(default)]
     pub is_sealed_with_token: bool,
@@ -135,7 +138,8 @@ impl Offsite {
             tracing::warn!(%error, "failed to erase purged images at the destination");
         }
         let (copy, totals) = (storage.describe(&name, size), index.totals());
-        Ok(Uploaded { copy, omitted: abridged(index.omitted), is_sealed_with_token: secret.is_token, totals })
+        let (omitted, advice) = (abridged(index.omitted), abridged(index.advice));
+        Ok(Uploaded { copy, omitted, advice, is_sealed_with_token: secret.is_token, totals })
     }
 
     /// Returns the index, with every failure among its omissions.
@@ -156,6 +160,7 @@ impl Offsite {
             let offers = source.offers(&previous).await;
             index.files.extend(offers.files);
             index.omitted.extend(offers.omitted);
+            index.advice = offers.advice;
         }
         let (place, now) = (files.storage.url(&files.index_name("")), Timestamp::now());
         let sent = sent.filter(|sent| sent.place == place && now.duration_since(sent.confirmed).abs() < BLIND_TRUST);

@@ -119,7 +119,13 @@ async fn upload(offsite: Offsite, file: PathBuf) -> anyhow::Result<Vec<Uploaded>
     if !omitted.is_empty()
         && let Some(copy) = coracle_backup::snapshots::describe(&file)
     {
-        all.push(Uploaded { copy, omitted, is_sealed_with_token: false, totals: Default::default() });
+        all.push(Uploaded {
+            copy,
+            omitted,
+            advice: Vec::new(),
+            is_sealed_with_token: false,
+            totals: Default::default(),
+        });
     }
     if offsite.is_enabled() {
         all.push(offsite.upload(&file).await?);

@@ -21,7 +21,7 @@ use coracle_image_format::reference::is_digest;
 use coracle_image_format::saved::{ImageRequest, Inventory, Offer, SavedImage, StoreIdentity};
 use serde::{Deserialize, Serialize};
 
-use super::demand::Demand;
+use super::demand::{Demand, id_prefix};
 
 /// The bytes of the packed layers that a point holds for one node.
 const MAX_LAYER_BYTES: u64 = 20 << 30;
@@ -33,6 +33,8 @@ const MAX_INDEX_BYTES: usize = 4 << 20;
 const LAYER_ENTRY_BYTES: usize = 224;
 /// The images that one message names.
 const MAX_NAMED: usize = 3;
+/// Why a node that lacks the route has reported nothing. That is normal during an upgrade.
+pub(super) const OLDER_VERSION: &str = "it runs an older version";
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Catalog {
@@ -169,11 +171,11 @@ impl Catalog {
                     let names = shortlist(&report.failures.keys().collect::<Vec<_>>());
                     format!("node {node} did not provide the images {names}: {cause}")
                 })),
+                Err(cause) if cause == OLDER_VERSION => {}
                 Err(cause) => {
-                    let used = demand.names.iter().filter(|(_, nodes)| nodes.contains_key(node)).map(|(name, _)| name);
                     let is_known =
                         |name: &String| self.pulled.contains(name) || self.named(name).any(|copy| copy.node == *node);
-                    let unknown: Vec<&String> = used.filter(|name| !is_known(name)).collect();
+                    let unknown: Vec<&String> = demand.used_on(node).filter(|name| !is_known(name)).collect();
                     if !unknown.is_empty() {
                         let names = shortlist(&unknown);
                         gaps.push(format!("node {node} did not provide {names}, which it may have imported: {cause}"));
@@ -190,6 +192,46 @@ impl Catalog {
             gaps.push(format!("no server has the image {restic}, which a recovery needs: import it on a server"));
         }
         gaps
+    }
+
+    /// Sentences about the images that only nodes of an older version may have. Most of those came from a registry.
+    pub fn advice(&self, demand: &Demand, reports: &Reports) -> Vec<String> {
+        let older = reports.iter().filter(|(_, report)| report.as_ref().is_err_and(|cause| cause == OLDER_VERSION));
+        let explain = |node: &String| {
+            let unknown: Vec<&String> = demand.used_on(node).filter(|name| !self.knows(name)).collect();
+            (!unknown.is_empty()).then(|| {
+                format!(
+                    "node {node} runs an older version and cannot provide {}, which it may have imported",
+                    shortlist(&unknown)
+                )
+            })
+        };
+        older.map(|(node, _)| node).filter_map(explain).collect()
+    }
+
+    fn knows(&self, name: &str) -> bool {
+        self.pulled.contains(name) || self.named(name).next().is_some()
+    }
+
+    /// Takes from an older catalog what a restored workload may name, and what this one has dropped before that restore.
+    pub fn adopt(&mut self, older: Catalog, incarnation: Option<u64>) {
+        let mut copies = older.copies;
+        copies.retain_mut(|copy| {
+            copy.image.names.retain(|name| !self.knows(name));
+            copy.incarnation != incarnation && !(copy.image.names.is_empty() && self.knows(&copy.image.id))
+        });
+        let is_adopted = |name: &String| copies.iter().any(|copy| copy.image.has_name(name));
+        self.pulled.extend(older.pulled.into_iter().filter(is_adopted));
+        self.copies.extend(copies);
+    }
+
+    /// The name under which it has the image of a pod, which may give the beginning of an ID.
+    pub fn resolve<'a>(&'a self, name: &'a str) -> Option<&'a str> {
+        if self.named(name).next().is_some() {
+            return Some(name);
+        }
+        let prefix = id_prefix(name)?;
+        self.copies.iter().map(|copy| copy.image.id.as_str()).find(|id| id.starts_with(&prefix))
     }
 
     pub fn named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a NodeCopy> {
@@ -254,7 +296,7 @@ impl NodeCopy {
 
     /// Whether the copy of an earlier point stays. A blank machine lacks an image until its first pod needs it.
     fn is_still_needed(&self, demand: &Demand, reports: &Reports, incarnation: Option<u64>) -> bool {
-        let mut names = self.image.names.iter().chain([&self.image.id]).filter(|name| demand.names.contains_key(*name));
+        let mut names = self.image.names.iter().chain([&self.image.id]).filter(|name| demand.has(name));
         names.any(|name| match reports.get(&self.node) {
             Some(Ok(report)) if report.has(name) => false,
             Some(Ok(report)) => {

@@ -1,6 +1,7 @@
-use coracle_image_format::saved::SavedLayer;
+use coracle_image_format::saved::{SavedLayer, full_name};
 use serde_json::json;
 
+use super::super::demand::Workload;
 use super::*;
 
 const APP: &str = "docker.io/library/app:1";
@@ -206,4 +207,44 @@ fn a_second_new_machine_gets_the_image_of_a_deleted_node_too() {
     let next = first.renew(&demand(APP), &reports, RESTORED).0;
     assert_eq!(next.offer(&request(APP), &takeover()).unwrap().image, taken_over);
     assert_eq!(first.renew(&demand(APP), &reports, BEFORE).0.copies.len(), 1);
+}
+
+#[test]
+fn a_node_of_an_older_version_causes_at_most_advice() {
+    let advice = |server: (String, Result<Report, String>)| {
+        let reports: Reports = [("agent".to_owned(), Err(OLDER_VERSION.to_owned())), server].into();
+        let (catalog, omitted) = Catalog::default().renew(&demand(APP), &reports, BEFORE);
+        assert_eq!(omitted, [""; 0]);
+        catalog.advice(&demand(APP), &reports).join("\n")
+    };
+    assert!(advice(report("server", "old", &[])).starts_with("node agent runs an older version"));
+    assert_eq!(advice(report("server", "old", &[image(APP, "app")])), "");
+    let mut has_pulled = report("server", "old", &[]);
+    has_pulled.1.as_mut().unwrap().inventory.pulled.insert(APP.to_owned());
+    assert_eq!(advice(has_pulled), "");
+}
+
+#[test]
+fn after_a_restore_an_older_catalog_provides_what_the_newest_has_dropped() {
+    let offer = |mut newest: Catalog, incarnation| {
+        newest.adopt(catalog(APP, &[("server", image(APP, "older"))]), incarnation);
+        newest.offer(&request(APP), &takeover()).map(|offer| offer.image)
+    };
+    assert_eq!(offer(Catalog::default(), RESTORED), Some(image(APP, "older")));
+    assert_eq!(offer(Catalog::default(), BEFORE), None);
+    assert_eq!(offer(catalog(APP, &[("server", image(APP, "newer"))]), RESTORED), Some(image(APP, "newer")));
+}
+
+#[test]
+fn a_revision_and_the_beginning_of_an_id_name_an_image() {
+    let id = image(APP, "app").id;
+    let spec = json!({"nodeName": "agent", "containers": [{"image": "app:1"}, {"image": id.get(7..19)}]});
+    let mut demand = Demand::default();
+    demand.add(&Workload::of_revision(json!({"data": {"spec": spec}}).to_string().as_bytes()));
+    assert!(demand.has(APP) && demand.has(&id) && !demand.has(&image(APP, "other").id));
+    assert_eq!(demand.used_on("agent").count(), 0);
+    let catalog = catalog(APP, &[("server", image(APP, "app"))]);
+    for written in [&id[7..19], &id[..19]] {
+        assert_eq!(catalog.resolve(&full_name(written).unwrap()), Some(id.as_str()));
+    }
 }

@@ -5,11 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use coracle_apimachinery::reading::{Gaps, Partial};
 use coracle_common::cluster_images::is_in_domain;
 use coracle_image_format::BUILTIN_PREFIX;
+use coracle_image_format::reference::is_digest;
 use coracle_image_format::saved::full_name;
 use coracle_storage::objects::{ObjectError, Objects};
 use serde::Deserialize;
 
 use crate::Settings;
+
+/// A node accepts so many digits of an ID.
+const ID_DIGITS_MIN: usize = 12;
+/// The names after which revisions add no more. Nothing validates a revision, so its names could take far more memory than its
+/// namespace is charged.
+const REVISION_NAMES_MAX: usize = 10_000;
 
 /// The images that a backup should hold if they were imported.
 #[derive(Debug, Default)]
@@ -18,6 +25,8 @@ pub(super) struct Demand {
     pub names: BTreeMap<String, BTreeMap<String, BTreeSet<String>>>,
     /// The backup holds this one of the names even if it was pulled.
     pub restic: Option<String>,
+    /// The [`id_prefix`] of each name that has one.
+    pub id_prefixes: BTreeSet<String>,
 }
 
 /// A pod, a workload, or one of the objects between a workload and its containers.
@@ -87,26 +96,45 @@ pub(super) fn own_images(settings: &Settings) -> impl Iterator<Item = String> + 
     restic(settings).into_iter().chain(settings.helm.as_ref().and_then(|helm| full_name(&helm.image())))
 }
 
+/// The beginning of an ID, with `sha256:`, if a container with this full name may mean one.
+pub(super) fn id_prefix(name: &str) -> Option<String> {
+    let written = name.strip_prefix("docker.io/library/")?;
+    let digits = written.strip_prefix("sha256:").or_else(|| written.strip_suffix(":latest"))?;
+    let is_prefix = digits.len() >= ID_DIGITS_MIN && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_prefix.then(|| format!("sha256:{digits}"))
+}
+
 impl Demand {
     /// This blocks.
     pub fn read(objects: &Objects, settings: &Settings) -> Result<Demand, ObjectError> {
         let names = own_images(settings).map(|name| (name, BTreeMap::new())).collect();
-        let mut demand = Demand { names, restic: restic(settings) };
+        let mut demand = Demand { names, restic: restic(settings), id_prefixes: BTreeSet::new() };
         each_workload(objects, &mut |workload| demand.add(&workload))?.skip_unreadable();
         Ok(demand)
     }
 
     pub fn add(&mut self, workload: &Workload) {
-        // Nothing validates a revision, so its names could take far more memory than its namespace is charged.
-        if workload.is_revision {
-            return;
-        }
         for name in workload.images() {
+            if workload.is_revision && self.names.len() >= REVISION_NAMES_MAX {
+                return;
+            }
+            self.id_prefixes.extend(id_prefix(&name));
             let nodes = self.names.entry(name).or_default();
             if let Some(node) = workload.node() {
                 nodes.entry(node.to_owned()).or_default().insert(workload.metadata.namespace.clone());
             }
         }
+    }
+
+    /// Whether something names the image with this full name or ID.
+    pub fn has(&self, name: &str) -> bool {
+        self.names.contains_key(name)
+            || (is_digest(name) && (ID_DIGITS_MIN..name.len()).any(|end| self.id_prefixes.contains(&name[..end])))
+    }
+
+    /// The names that the pods of a node use.
+    pub fn used_on<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a String> {
+        self.names.iter().filter(move |(_, nodes)| nodes.contains_key(node)).map(|(name, _)| name)
     }
 
     pub fn is_restic(&self, name: &str) -> bool {
@@ -121,9 +149,13 @@ impl Workload {
         Workload { is_revision: true, ..data }
     }
 
-    /// The node of a pod. A mirror pod has none, because a node can create one with any image.
+    /// The node of a pod. A mirror pod has none, because a node can create one with any image, and a revision may claim anything.
     pub fn node(&self) -> Option<&str> {
-        if self.metadata.annotations.mirror.is_some() { None } else { self.spec.as_ref()?.node_name.as_deref() }
+        if self.is_revision || self.metadata.annotations.mirror.is_some() {
+            None
+        } else {
+            self.spec.as_ref()?.node_name.as_deref()
+        }
     }
 
     /// Its images as they are written. The status of a pod does not count, because its node writes that.

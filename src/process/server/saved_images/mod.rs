@@ -69,14 +69,20 @@ impl Source for NodeImages {
         }
         self.deadlines.lock().clear();
         let offers = Box::pin(self.collect(previous)).await;
-        offers
-            .unwrap_or_else(|error| Offers { files: Vec::new(), omitted: vec![format!("imported images: {error:#}")] })
+        offers.unwrap_or_else(|error| Offers {
+            omitted: vec![format!("imported images: {error:#}")],
+            ..Offers::default()
+        })
     }
 
     async fn open(&self, file: &File) -> io::Result<Stream> {
         let Some((node, digest)) = file.name.split_once('/') else { return Ok(Box::pin(futures::stream::empty())) };
         let deadline = *self.deadlines.lock().entry(node.to_owned()).or_insert(Instant::now() + TRANSFER_TIMEOUT);
-        reports::layer(&self.admin.links, node, digest, deadline).await
+        match reports::layer(&self.admin.links, node, digest, deadline).await {
+            // After a CA rotation every file is sent again, also those of a node that is away.
+            Err(error) => Box::pin(self.admin.offsite(Options::default()).read_former(file)).await.ok_or(error),
+            content => content,
+        }
     }
 }
 
@@ -105,13 +111,14 @@ impl NodeImages {
         if has_catalog || catalog != Catalog::default() {
             files.push(File::of_node(CATALOG, Hasher::new().hex(), 0, serde_json::to_string(&catalog)?));
         }
+        let advice = catalog.advice(&demand, &reports);
         admin.saved_images.replace(catalog);
-        Ok(Offers { files, omitted })
+        Ok(Offers { files, omitted, advice })
     }
 
     /// The newest one of any server, or else that of this server's last point.
     async fn earlier_catalog(&self, previous: &[File]) -> anyhow::Result<Option<Catalog>> {
-        let own = catalog_in(previous).unwrap_or_default();
+        let own = catalog_in(previous, self.admin.cluster.node.cluster()).unwrap_or_default();
         // A new catalog would hide the only record of the images of the lost machines.
         let is_indispensable = own.is_none() && Order::current(&self.admin.cluster).is_some_and(|it| it.is_new_machine);
         match newest_catalog(&self.admin).await {
@@ -163,12 +170,22 @@ fn layer_file(node: &str, layer: &SavedLayer) -> File {
     File::of_node(format!("{node}/{}", layer.digest), layer.digest.trim_start_matches("sha256:"), layer.size, "")
 }
 
-fn catalog_in(files: &[File]) -> anyhow::Result<Option<Catalog>> {
-    let file = files.iter().find(|file| file.name == CATALOG);
-    file.map(|file| serde_json::from_str(&file.note)).transpose().context("decode the list of imported images")
+/// The first catalog, with what it adopts from the others.
+fn catalog_in(files: &[File], incarnation: Option<u64>) -> anyhow::Result<Option<Catalog>> {
+    let mut catalogs =
+        files.iter().filter(|file| file.name == CATALOG).map(|file| serde_json::from_str::<Catalog>(&file.note));
+    let Some(mut newest) = catalogs.next().transpose().context("decode the list of imported images")? else {
+        return Ok(None);
+    };
+    catalogs.flatten().for_each(|older| newest.adopt(older, incarnation));
+    Ok(Some(newest))
 }
 
 async fn newest_catalog(admin: &Admin) -> anyhow::Result<Option<Catalog>> {
     let offsite = admin.offsite(Options::default());
-    if offsite.is_enabled() { catalog_in(&Box::pin(offsite.node_files()).await?) } else { Ok(None) }
+    if offsite.is_enabled() {
+        catalog_in(&Box::pin(offsite.node_files()).await?, admin.cluster.node.cluster())
+    } else {
+        Ok(None)
+    }
 }

@@ -14,11 +14,11 @@ use coracle_image_format::reference::is_digest;
 use coracle_image_format::saved::{Inventory, SavedImage};
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
-use http::{HeaderValue, header};
+use http::{HeaderValue, StatusCode, header};
 use http_body_util::BodyExt;
 use tokio::time::{Instant, timeout_at};
 
-use super::catalog::{MAX_DESCRIPTION_BYTES, Report, Reports, encoded};
+use super::catalog::{MAX_DESCRIPTION_BYTES, OLDER_VERSION, Report, Reports, encoded};
 use super::demand::Demand;
 
 const PARALLEL_NODES: usize = 16;
@@ -37,7 +37,10 @@ pub(super) async fn collect(links: &NodeLinks, nodes: BTreeMap<String, bool>, de
     for (node, is_server) in nodes {
         requests.push(
             async move {
-                let report = report(links, &node, is_server, demand).await.map_err(|error| error.brief());
+                let report = report(links, &node, is_server, demand).await.map_err(|error| match error {
+                    CallError::Status { code: StatusCode::NOT_FOUND, .. } => OLDER_VERSION.to_owned(),
+                    error => error.brief(),
+                });
                 (node, report)
             }
             .boxed(),
@@ -52,7 +55,7 @@ async fn report(links: &NodeLinks, node: &str, is_server: bool, demand: &Demand)
     if inventory.store.id.len() + inventory.store.architecture.len() > MAX_IDENTITY {
         return Err(CallError::TooLarge(MAX_IDENTITY));
     }
-    inventory.imported.retain(|name| demand.names.contains_key(name));
+    inventory.imported.retain(|name| demand.has(name));
     inventory.pulled.retain(|name| demand.names.contains_key(name));
     // restic comes first, so that no limit leaves it out. An external runtime has no store, and pulls restic again.
     let has_store = !inventory.store.id.is_empty();

@@ -95,9 +95,7 @@ async fn serve(admin: &Arc<Admin>, transfers: &Lane, request: Request<Body>) -> 
 }
 
 fn decide(admin: &Admin, catalog: &Catalog, node: &str, request: &ImageRequest) -> Result<Option<Offer>, Status> {
-    if catalog.named(&request.name).next().is_none() {
-        return Ok(None);
-    }
+    let Some(name) = catalog.resolve(&request.name) else { return Ok(None) };
     let pod = admin.api.authorizer().objects().get::<Workload>("", "pods", &request.namespace, &request.pod);
     let pod = pod.map_err(Status::internal)?;
     let now = Circumstances {
@@ -108,7 +106,7 @@ fn decide(admin: &Admin, catalog: &Catalog, node: &str, request: &ImageRequest) 
         incarnation: admin.cluster.node.cluster(),
         connected: &admin.links.names(),
     };
-    Ok(catalog.offer(request, &now))
+    Ok(catalog.offer(&ImageRequest { name: name.to_owned(), ..request.clone() }, &now))
 }
 
 async fn current_catalog(admin: &Arc<Admin>) -> Arc<Catalog> {

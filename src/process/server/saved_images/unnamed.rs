@@ -13,13 +13,11 @@ use coracle_storage::objects::{Objects, required};
 use http::{Request, Response};
 use tokio::sync::Mutex;
 
-use super::demand::{each_workload, own_images};
+use super::demand::{each_workload, id_prefix, own_images};
 use crate::admin::Admin;
 
 const ENDPOINT: Endpoint<BTreeSet<String>, BTreeSet<String>> = Endpoint::new(routes::KUBELET_UNNAMED_IMAGES);
 const BODY_MAX: usize = REMOVED_NAMES_MAX * 512;
-/// A node accepts so many digits of an ID.
-const ID_DIGITS_MIN: usize = 12;
 
 /// Each request reads all pods and workloads.
 static SCANNING: Mutex<()> = Mutex::const_new(());
@@ -42,13 +40,11 @@ pub(super) async fn serve(admin: Arc<Admin>, request: Request<Body>) -> Result<R
 
 /// Removes the names under which a node would find `image`.
 fn strike(names: &mut BTreeSet<String>, image: &str) {
-    let digits = image.strip_prefix("sha256:").unwrap_or(image);
-    if digits.len() >= ID_DIGITS_MIN && digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        names.retain(|name| !name.strip_prefix("sha256:").is_some_and(|id| id.starts_with(digits)));
+    let Some(name) = full_name(image) else { return };
+    if let Some(prefix) = id_prefix(&name) {
+        names.retain(|id| !id.starts_with(&prefix));
     }
-    if let Some(name) = full_name(image) {
-        names.remove(&name);
-    }
+    names.remove(&name);
 }
 
 #[cfg(test)]
