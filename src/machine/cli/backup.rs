@@ -97,7 +97,7 @@ fn prove(instance: &Instance) -> anyhow::Result<()> {
 
 /// To when the cluster can be restored, and when that was proven.
 pub(super) fn status_line(view: &BackupView, now: Timestamp) -> String {
-    let (Some(point), Some(time)) = (&view.point, view.restorable_to) else {
+    let Some(point) = &view.point else {
         return "Backup   no recovery point yet; `coracle backup` takes one".to_owned();
     };
     let ago = |time| format!("{} ago", age(now.duration_since(time).as_secs().max(0)));
@@ -111,7 +111,10 @@ pub(super) fn status_line(view: &BackupView, now: Timestamp) -> String {
         (None, None) => "not proven yet".to_owned(),
     };
     let folder = point.path.parent().unwrap_or(&point.path).display();
-    format!("Backup   restorable to {time:.0} ({}) from {folder}{except}; {proof}", ago(time))
+    match view.restorable_to {
+        Some(time) => format!("Backup   restorable to {time:.0} ({}) from {folder}{except}; {proof}", ago(time)),
+        None => format!("Backup   in doubt at {folder}{except}; {proof}"),
+    }
 }
 
 fn count(number: u64, noun: &str) -> String {
@@ -137,6 +140,8 @@ mod tests {
         assert_eq!(line(&view), format!("{start}; not proven yet"));
         view.unproven = Some("denied".into());
         assert_eq!(line(&view), format!("{start}; not proven: denied"));
+        let doubtful = BackupView { restorable_to: None, ..view.clone() };
+        assert_eq!(line(&doubtful), "Backup   in doubt at s3://backups/shop; not proven: denied");
         let view = BackupView { proven: Some(day(5)), unproven: None, claims_without_backup: 1, ..view };
         assert_eq!(line(&view), format!("{start}, except 1 claim without a backup; proven 5d ago"));
     }

@@ -111,5 +111,8 @@ fn one_command_for_each_machine_recovers_a_site_however_often_it_is_killed() {
     let settings = std::fs::read_to_string(config).unwrap();
     assert!(settings.contains("volume-backup-image"), "{settings}");
     assert!(!settings.contains("node-ip"), "{settings}");
-    site.cluster.hosts[0].coracle(&["snapshot", "save"]).unwrap();
+    assert!(site.status()["backup"]["point"].is_object(), "the point of the recovery is forgotten");
+    site.cluster.hosts[0].coracle(&["snapshot", "save", "--name=later"]).unwrap();
+    let newest = site.cluster.hosts[0].coracle(&["snapshot", "verify", &site.path("backups")]).unwrap();
+    assert!(newest.contains("later-s1-"), "a second recovery would take: {newest}");
 }

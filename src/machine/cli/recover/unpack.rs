@@ -9,6 +9,7 @@ use coracle_backup::offsite::destination::Destination;
 use coracle_backup::offsite::index::{Kind, ServerSettings};
 use coracle_backup::offsite::options::{Options, PASSPHRASE};
 use coracle_backup::offsite::point::Point;
+use coracle_backup::offsite::record;
 use coracle_backup::offsite::source::Fetched;
 use coracle_common::files::create_folders;
 use coracle_migrate::switch::files;
@@ -112,9 +113,11 @@ async fn unpack(args: &RecoverArgs, s3: &Options, point: Option<&Point>, fetched
     save_settings(journal.config.as_deref().unwrap_or(CONFIG.as_ref()), settings)?;
     if args.join.is_none() {
         let options = RestoreOptions { volume_wait: Some(VOLUME_WAIT), ..RestoreOptions::default() };
+        let size = fetched.file.metadata().context("read the snapshot")?.len();
         let report = Box::pin(reset::restore_fetched(data_dir, fetched, options)).await?;
         // Another server may have restored the same snapshot, and this one must not create a cluster instead.
         ensure!(is_member(data_dir), "{report}");
+        record::note_recovery(data_dir, &journal.origin, size).context("record the recovery")?;
         report.lines().for_each(print_line);
     }
     journal.is_unpacked = true;

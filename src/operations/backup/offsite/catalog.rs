@@ -41,6 +41,9 @@ pub(super) struct Catalog {
     /// The names of uploads that began and were not confirmed. After a power cut or a lost response, the copy may exist.
     #[serde(default)]
     pub(super) attempts: Vec<String>,
+    /// The history began with `coracle recover`, by which the administrator has declared the earlier servers lost.
+    #[serde(default)]
+    pub(super) is_recovery: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,7 +102,8 @@ fn current(server: &Server, saved: Option<&Catalog>, hardware: Fingerprint) -> C
         // Not random, so that losing the file does not orphan the copies.
         let mut id = sha256(&serde_json::to_vec(&(&own, incarnation, &hardware)).unwrap_or_default());
         id.truncate(own.len());
-        Catalog { id: inherited.unwrap_or(id), incarnation, began: Timestamp::now(), ..Catalog::default() }
+        let (id, is_recovery) = (inherited.unwrap_or(id), record::is_recovered(server));
+        Catalog { id, incarnation, began: Timestamp::now(), is_recovery, ..Catalog::default() }
     });
     if let Some(last) = last.filter(|last| last.owner.id == catalog.id && catalog.omits(last)) {
         catalog.unlisted_until = Some(last.created);

@@ -126,7 +126,8 @@ impl Head {
         });
         // What began while the original was still active is no recovery, however long it runs.
         let ended = if other.revision.is_some() { theirs.active.min(other.stored) } else { other.stored };
-        ours.began >= ended && (takes_its_place || self.stored.duration_since(ours.began) > ABANDONED_AFTER)
+        let has_lasted = self.stored.duration_since(ours.began) > ABANDONED_AFTER;
+        ours.began >= ended && (ours.is_recovery || takes_its_place || has_lasted)
     }
 }
 
@@ -171,7 +172,14 @@ mod tests {
             head.catalog.as_mut().unwrap().own.address = Some("a".into());
             head
         };
+        let recovered = |days| {
+            let mut head = server(2, 2, "b", days);
+            head.catalog.as_mut().unwrap().is_recovery = true;
+            head
+        };
         for (what, other, expected) in [
+            ("the command recover elsewhere", recovered((21, 21)), Some(1)),
+            ("the command recover while the original continues", recovered((19, 21)), None),
             ("a drill at the same address after the last upload", at_same_address((21, 22)), None),
             ("a lasting replacement at the same address", at_same_address((21, 29)), Some(1)),
             ("a drill", server(2, 2, "b", (19, 21)), None),

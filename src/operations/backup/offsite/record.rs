@@ -32,7 +32,9 @@ pub(super) struct Record {
     pub(super) last_good: Option<Snapshot>,
     /// Takes the place of `last_good` in the file if that is in a folder. After a rollback, it would pass for a copy in S3.
     pub(super) last_in_folder: Option<Snapshot>,
-    /// What that copy lacks.
+    /// The point from which `coracle recover` has brought this server back, until it has taken one itself.
+    pub(super) recovered_from: Option<Snapshot>,
+    /// What the last good copy lacks.
     pub(super) omitted: Vec<String>,
     /// What it may lack until an upgrade has ended.
     pub(super) advice: Vec<String>,
@@ -48,9 +50,29 @@ pub(super) struct Record {
     pub(super) warnings: Vec<Finding>,
 }
 
-/// `DATA/server/offsite.json`.
+/// In `DATA/server`.
+const FILE: &str = "offsite.json";
+
 fn path(server: &Server) -> PathBuf {
-    server.cluster_key.path().with_file_name("offsite.json")
+    server.cluster_key.path().with_file_name(FILE)
+}
+
+/// Records that the stopped server in this directory replaces a lost cluster, from the point with this URL and size.
+///
+/// # Errors
+/// The record cannot be written.
+pub fn note_recovery(data_dir: &Path, origin: &str, size: u64) -> std::io::Result<()> {
+    let path = PathBuf::from(origin);
+    // A copy that was renamed belongs to no history.
+    let Some(name) = path.file_name().and_then(|name| CopyName::parse(name.to_str()?)) else { return Ok(()) };
+    let point = Snapshot { name: name.snapshot_name(), path, size, created: name.created.to_string() };
+    let record = Record { since: Timestamp::now(), recovered_from: Some(point), ..Record::default() };
+    coracle_common::files::write_durably(&data_dir.join("server").join(FILE), &encode(record), 0o600)
+}
+
+/// Whether this server has replaced a lost cluster, and has not uploaded since. Blocks.
+pub(super) fn is_recovered(server: &Server) -> bool {
+    read(&path(server)).is_some_and(|record| record.recovered_from.is_some())
 }
 
 fn read(path: &Path) -> Option<Record> {
@@ -101,6 +123,7 @@ pub(super) async fn note_upload(server: &Server, uploaded: &anyhow::Result<Uploa
     update(server, move |record| match uploaded {
         Ok(Uploaded { copy, omitted, advice, .. }) => {
             (record.last_good, record.omitted, record.advice, record.failure) = (Some(copy), omitted, advice, None);
+            record.recovered_from = None;
         }
         Err(failure) => record.failure = Some(failure),
     })
@@ -213,10 +236,12 @@ impl Record {
             )
             .with_command(format!("coracle snapshot delete {names}")));
         }
-        let age_seconds = self.created().map(|created| now.duration_since(created).as_secs().abs());
+        let last_good = self.last_good.or(self.recovered_from);
+        let created = last_good.as_ref().and_then(|point| point.created.parse::<Timestamp>().ok());
+        let age_seconds = created.map(|created| now.duration_since(created).as_secs().abs());
         OffsiteView {
             server: server.to_owned(),
-            last_good: self.last_good,
+            last_good,
             age_seconds,
             stale: missed.is_some(),
             problems: problems.into_iter().map(|problem| problem.about(Reference::node(server))).collect(),

@@ -47,7 +47,7 @@ enum Incomplete {
     NoPoint,
     #[error("{0} has no index, so only the objects would come back")]
     NoIndex(String),
-    #[error("the newest recovery point is incomplete: {0}")]
+    #[error("the point that was last checked is incomplete: {0}")]
     Omitted(String),
 }
 

@@ -24,7 +24,7 @@ pub struct Report {
 
 pub(super) async fn report(admin: &Admin) -> anyhow::Result<Report> {
     let volumes = of_volumes(admin).await.context("the volumes cannot be read from the store")?;
-    let view = view(newest_point(&admin.cluster, "").await, Record::read(&admin.cluster.node), &volumes);
+    let view = view(newest_of(&uploads(&admin.cluster).await), Record::read(&admin.cluster.node), &volumes);
     Ok(Report { has_destination: admin.settings.snapshots.s3.is_enabled(), view, volumes })
 }
 
@@ -50,23 +50,32 @@ pub(super) async fn of_volumes(admin: &Admin) -> Option<Coverage> {
 
 /// The newest in a folder, or with an empty one anywhere, by the records of the reachable servers.
 pub(super) async fn newest_point(cluster: &Cluster, folder: &str) -> Option<Snapshot> {
-    let members = Box::pin(member_probes::collect(cluster)).await;
-    let mut views = offsite::collect(cluster, &members).await;
+    let mut views = uploads(cluster).await;
     views.retain(|view| view.last_good.as_ref().is_some_and(|point| point.path.starts_with(folder)));
-    newest_of(&views)
+    newest_of(&views)?.last_good.clone()
 }
 
-fn newest_of(views: &[OffsiteView]) -> Option<Snapshot> {
-    let points = views.iter().filter_map(|view| Some((view.age_seconds?, view.last_good.as_ref()?)));
-    points.min_by_key(|(seconds, _)| *seconds).map(|(_, point)| point.clone())
+async fn uploads(cluster: &Cluster) -> Vec<OffsiteView> {
+    let members = Box::pin(member_probes::collect(cluster)).await;
+    offsite::collect(cluster, &members).await
 }
 
-fn view(point: Option<Snapshot>, record: Option<Record>, volumes: &Coverage) -> BackupView {
+/// The server with the newest point.
+fn newest_of(views: &[OffsiteView]) -> Option<&OffsiteView> {
+    views.iter().filter(|view| view.age_seconds.is_some()).min_by_key(|view| view.age_seconds)
+}
+
+fn view(newest: Option<&OffsiteView>, record: Option<Record>, volumes: &Coverage) -> BackupView {
+    let point = newest.and_then(|view| view.last_good.clone());
+    let is_gap = |finding: &Finding| finding.code == Code::OffsiteIncomplete && finding.is_problem();
+    let is_incomplete = newest.is_some_and(|view| view.problems.iter().any(is_gap));
     let taken = point.as_ref().and_then(|point| point.created.parse::<jiff::Timestamp>().ok());
     let record = record.unwrap_or_default();
     let has_volumes = volumes.backed_up > 0;
     let checked = volumes.checked.filter(|time| !record.outdates(Some(*time)));
+    let is_restorable = !is_incomplete && !matches!(record.fault, Some(Fault::Failed(_)));
     let (proven, unproven) = match (record.fault, record.passed) {
+        _ if is_incomplete => (None, Some("the newest recovery point is incomplete".to_owned())),
         (Some(Fault::Failed(_)), _) => (None, Some("the last check has failed".to_owned())),
         _ if has_volumes && volumes.is_failing => (None, Some("the repository of the volumes is failing".to_owned())),
         (Some(Fault::Unproven(cause)), _) => (None, Some(cause)),
@@ -76,9 +85,10 @@ fn view(point: Option<Snapshot>, record: Option<Record>, volumes: &Coverage) -> 
         (None, Some(passed)) if has_volumes => (checked.min(Some(passed)), None),
         (None, passed) => (passed, None),
     };
+    let oldest = taken.map(|taken| volumes.oldest.map_or(taken, |oldest| oldest.min(taken)));
     BackupView {
         point,
-        restorable_to: taken.map(|taken| volumes.oldest.map_or(taken, |oldest| oldest.min(taken))),
+        restorable_to: if is_restorable { oldest } else { None },
         claims: volumes.backed_up,
         claims_without_backup: volumes.lacking,
         proven,
@@ -108,8 +118,15 @@ mod tests {
         Timestamp::from_second(number * 3600).unwrap()
     }
 
-    fn point() -> Snapshot {
-        Snapshot { name: "a".into(), path: "/nas/a".into(), size: 1, created: hour(50).to_string() }
+    fn server() -> OffsiteView {
+        let point = Snapshot { name: "a".into(), path: "/nas/a".into(), size: 1, created: hour(50).to_string() };
+        OffsiteView {
+            server: "s1".into(),
+            last_good: Some(point),
+            age_seconds: Some(0),
+            stale: false,
+            problems: vec![],
+        }
     }
 
     fn volumes(oldest: i64, checked: Option<i64>) -> Coverage {
@@ -118,11 +135,20 @@ mod tests {
 
     #[test]
     fn the_cluster_is_restorable_to_its_oldest_part() {
-        let time = |point, volumes: Coverage| view(point, None, &volumes).restorable_to;
-        assert_eq!(time(Some(point()), Coverage::default()), Some(hour(50)));
-        assert_eq!(time(Some(point()), volumes(40, None)), Some(hour(40)));
-        assert_eq!(time(Some(point()), volumes(60, None)), Some(hour(50)));
+        let time = |newest: Option<&OffsiteView>, volumes: Coverage| view(newest, None, &volumes).restorable_to;
+        assert_eq!(time(Some(&server()), Coverage::default()), Some(hour(50)));
+        assert_eq!(time(Some(&server()), volumes(40, None)), Some(hour(40)));
+        assert_eq!(time(Some(&server()), volumes(60, None)), Some(hour(50)));
         assert_eq!(time(None, volumes(60, None)), None);
+    }
+
+    #[test]
+    fn a_point_that_is_incomplete_or_has_failed_its_check_is_not_called_restorable() {
+        let problems = vec![Finding::coded(Code::OffsiteIncomplete, "it lacks the images", "")];
+        let incomplete = view(Some(&OffsiteView { problems, ..server() }), None, &Coverage::default());
+        assert_eq!(incomplete.restorable_to, None);
+        let record = Record::default().end(Some(Fault::Failed("gone".into())), hour(51));
+        assert_eq!(view(Some(&server()), Some(record), &Coverage::default()).restorable_to, None);
     }
 
     #[test]
@@ -141,7 +167,7 @@ mod tests {
             (after("a", Some(Fault::Failed("damaged".into()))), Coverage::default(), None, Some("has failed")),
             (after("a", Some(Fault::Unproven("denied".into()))), Coverage::default(), None, Some("denied")),
         ] {
-            let view = view(Some(point()), Some(record), &volumes);
+            let view = view(Some(&server()), Some(record), &volumes);
             assert_eq!(view.proven, proven.map(hour), "{view:?}");
             assert_eq!(view.unproven.is_some(), cause.is_some(), "{view:?}");
             assert!(view.unproven.unwrap_or_default().contains(cause.unwrap_or_default()), "{cause:?}");
