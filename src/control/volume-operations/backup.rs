@@ -318,6 +318,10 @@ impl<'a> Attempt<'a> {
             if !matches!(folder.contents, Contents::Files | Contents::Empty) {
                 return Err(Refusal::NoHostData { claim, node, path }.into());
             }
+            let uid = volume.request.metadata.uid.as_ref();
+            if cluster.unclaimed().await?.entries.iter().any(|entry| Some(&entry.uid) == uid) {
+                return Err(Refusal::HostUnrestored(claim).into());
+            }
             cluster.record_seen(volume, &folder).await?;
             self.is_nested |= cluster.overlapping(volume)?.iter().any(|(_, other)| other.len() < path.len());
             self.mount_points.insert(claim, bounded(&folder.mount_point));

@@ -120,6 +120,14 @@ impl Cluster {
             return Ok((before, None));
         };
         let own_node = if site.is_shared { self.any_node(&[&site.node]).await? } else { site.node.clone() };
+        // Without the volume's node, a copy elsewhere may be the only one, so only those on deleted nodes are forgotten.
+        if matches!(scope, Scope::Release(_)) && !is_deleted && !self.has_node(&own_node) {
+            let mut left = before;
+            left.retain(|copy| !scope.releases(copy) || self.has_node(&copy.node));
+            self.annotate(&volume, json!({FORMER_COPIES: encode(&left)})).await?;
+            let failure = left.iter().any(|copy| scope.releases(copy)).then(|| Refusal::NoNode(own_node).into());
+            return Ok((left, failure));
+        }
         let own = match self.inspect(&own_node, place(&site)).await {
             Ok(own) if own.exists || is_deleted => own.path,
             Err(_) if is_deleted && !self.has_node(&own_node) => String::new(),

@@ -208,6 +208,13 @@ impl Snapshot<'_> {
         }
         let groups = record.groups();
         for group in groups.iter().take(UNCLAIMED_MAX) {
+            if group.has_other_files {
+                let remedy =
+                    "its backups are suspended; accept the files with `coracle volume dismiss CLAIM`, or restore it";
+                let finding = Finding::coded(Code::VolumeRecoveryFailed, group.to_string(), remedy);
+                all.push(about_claims(finding.with_command(group.command.clone()), &Vec::from_iter(&group.claims)));
+                continue;
+            }
             let has_begun = self.volumes.iter().any(|volume| group.claims.contains(&volume.claim));
             let what = format!("{group}{}", if has_begun { "; a claim of that name is in use without it" } else { "" });
             let finding = Finding::coded(code, what, "give it up with `coracle volume dismiss CLAIM`, or restore it");
@@ -227,8 +234,11 @@ impl Snapshot<'_> {
         for volume in self.volumes.iter().filter(|it| self.is_lost(it) && it.status().stored.is_some()) {
             let (claim, node) = (&volume.claim, &volume.site.node);
             if volume.is_pinned_host() {
-                let what = format!("the data of {claim} is on node {node}, which is not ready");
-                let remedy = "bring the node back, or add a machine under its name, or put the backup into a new claim";
+                let what = format!("the data of {claim} is on node {node}, which is unavailable");
+                let remedy = format!(
+                    "bring the node back, or add a machine under its name; otherwise put the backup into a new claim, give \
+                     that to the pods, and delete {claim}, which ends this problem"
+                );
                 let command = format!("coracle volume restore {claim} --as {}-restored", claim.name);
                 all.push(about(Finding::coded(Code::VolumeNodeLost, what, remedy).with_command(command), &[volume]));
             } else {
@@ -241,7 +251,7 @@ impl Snapshot<'_> {
                 volumes.iter().filter_map(|it| it.status().last_good.or(it.status().stored)).min().unwrap_or(self.now);
             let age = age(self.now.duration_since(oldest));
             let what = format!(
-                "the data of {} is on node {node}, which is not ready; its last backup is {age} old",
+                "the data of {} is on node {node}, which is unavailable; its last backup is {age} old",
                 named(&volumes)
             );
             let remedy = "bring the node back; if it is lost, give up the changes since that backup";

@@ -64,9 +64,14 @@ pub(crate) enum Refusal {
     Immovable { claim: Claim, node: String },
     #[error(
         "its local or hostPath volume is bound to node {node}, which is lost; add a machine under that name, or restore it \
-         into a new claim with `coracle volume restore {claim} --as NAME`"
+         into a new claim with `coracle volume restore {claim} --as NAME`, give that to its pods, and delete {claim}"
     )]
     HostLost { claim: Claim, node: String },
+    #[error(
+        "the folder of {0} may lack the data of its backups; run `coracle volume restore {0}`, or accept its files with \
+         `coracle volume dismiss {0}`"
+    )]
+    HostUnrestored(Claim),
     #[error("{path} on node {node} lacks its data; mount its disk, or run `coracle volume restore {claim}`")]
     NoHostData { claim: Claim, node: String, path: String },
     #[error(

@@ -2,6 +2,7 @@
 //!
 //! A claim that was deleted before the snapshot has no backup after the last one that the snapshot knows, and a later claim has
 //! only such. Until a backup is restored or dismissed, it never expires, and a new claim of its name is filled from it.
+//! The backups of a host's folder are listed too if a new machine has files there. Meanwhile that folder is not backed up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,6 +25,7 @@ use crate::cluster::{Cluster, Outcome, listed};
 use crate::record::{self, Choice, Claim, NAMESPACE, Operation, Order, STATE_MANAGER, STATUS};
 use crate::refusal::Refusal;
 use crate::run::{INTERVAL, POLL_INTERVAL, Run};
+use crate::volume::Volume;
 
 /// Begins the name of the [`Order::List`] that searches the repository.
 pub(crate) const SEARCH: &str = "search-";
@@ -51,7 +53,7 @@ pub struct Entry {
     pub claim: Claim,
     /// That of the lost claim.
     pub uid: String,
-    /// The short ID of the best one, and its time.
+    /// The short ID of the best one, and its time. It is empty for a host's folder whose files have kept it from being restored.
     pub backup: String,
     pub time: Timestamp,
     /// Its namespace is newer than the snapshot too.
@@ -67,6 +69,9 @@ pub struct Group {
     pub claims: Vec<Claim>,
     pub time: Timestamp,
     pub command: String,
+    /// The claims exist, and their folders have files of unknown origin.
+    #[serde(skip)]
+    pub has_other_files: bool,
 }
 
 impl Unclaimed {
@@ -95,8 +100,10 @@ impl Unclaimed {
         let group = |(first, claims): (&Entry, Vec<Claim>)| {
             let names = listed(&claims).replace(',', "");
             let grant = if first.needs_grant { " --grant" } else { "" };
-            let command = format!("coracle volume restore {names} --backup {}{grant}", first.backup);
-            Group { claims, time: first.time, command }
+            let has_other_files = first.backup.is_empty();
+            let choice = if has_other_files { String::new() } else { format!(" --backup {}", first.backup) };
+            let command = format!("coracle volume restore {names}{choice}{grant}");
+            Group { claims, time: first.time, command, has_other_files }
         };
         groups.into_values().map(group).collect()
     }
@@ -118,6 +125,12 @@ impl Unclaimed {
 impl std::fmt::Display for Group {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (claims, time) = (listed(&self.claims), self.time);
+        if self.has_other_files {
+            return write!(
+                f,
+                "{claims} was not restored, because its folder on a new machine has files that may not be its data"
+            );
+        }
         write!(f, "the repository has data of {claims} from {time:.0}, which the restored snapshot lacks")
     }
 }
@@ -190,6 +203,26 @@ impl Cluster {
         let mut record = self.config_map(UNCLAIMED).await?.as_ref().map(Unclaimed::of).unwrap_or_default();
         record.since = record.since.or(known).or(Some(Timestamp::UNIX_EPOCH));
         record.failure = None;
+        self.create_unclaimed(&record).await
+    }
+
+    /// Lists the backups of a host's folder that a recovery has left as it is.
+    pub(crate) async fn list_unrestored(&self, volume: &Volume) -> Outcome {
+        let _writing = self.writing.lock().await;
+        let mut record = self.config_map(UNCLAIMED).await?.as_ref().map(Unclaimed::of).unwrap_or_default();
+        record.entries.retain(|entry| entry.claim != volume.claim);
+        record.entries.push(Entry {
+            claim: volume.claim.clone(),
+            uid: volume.request.metadata.uid.clone().unwrap_or_default(),
+            backup: String::new(),
+            time: volume.status().stored.unwrap_or_else(Timestamp::now),
+            needs_grant: false,
+            restored_by: None,
+        });
+        self.create_unclaimed(&record).await
+    }
+
+    async fn create_unclaimed(&self, record: &Unclaimed) -> Outcome {
         self.create_namespace().await?;
         self.api.apply(&CONFIG_MAPS, &key(), "", STATE_MANAGER, json!({"data": record.data()})).await?;
         while self.config_maps.get(&key()).is_none() {
@@ -290,7 +323,8 @@ impl Run {
     /// Removes the entries whose data this operation has given to the claim of their name.
     pub async fn settle(&self, claim: &Claim, uid: Option<&str>) -> Outcome {
         let is_settled = |entry: &Entry| {
-            entry.claim == *claim && (entry.restored_by.as_ref() == Some(&self.uid) || Some(entry.uid.as_str()) == uid)
+            let is_restored = entry.backup.is_empty() || entry.restored_by.as_ref() == Some(&self.uid);
+            entry.claim == *claim && (is_restored || Some(entry.uid.as_str()) == uid)
         };
         let settle = |record: &mut Unclaimed| record.entries.retain(|entry| !is_settled(entry));
         self.attempts(&|| self.cluster.update_unclaimed(&settle).boxed()).await.map(drop)

@@ -90,6 +90,8 @@ fn the_folders_of_a_host_are_backed_up_on_request_and_return_only_to_their_disks
     let _disk = Disk::new(dir.clone(), &image, &ssd, 1 << 30);
     assert_eventually!(240, "the disk is filled", fs::read(ssd.join("note")).map_err(|_| site.volume("ls")));
     assert_eq!([note(&ssd), note(&media)], ["saved", "newer"]);
+    site.await_text("default/media was not restored");
+    site.volume("dismiss media");
     assert_eventually!(
         120,
         "the pod runs",

@@ -54,6 +54,8 @@ pub struct Disk {
     pub length: u64,
     /// Each volume is the root of a disk.
     pub has_mount_points: bool,
+    /// The node was installed before the data of its volumes was last seen.
+    pub has_survived: bool,
     inodes: u64,
 }
 
@@ -214,7 +216,7 @@ impl Disk {
             None => Contents::Missing,
             Some(_) if self.folders.contains_key(&staged(path)) => Contents::Unfinished,
             Some(Folder { data: Some(_), .. }) => Contents::Files,
-            Some(_) if seen.is_some() => Contents::Blank,
+            Some(_) if seen.is_some() && !self.has_survived => Contents::Blank,
             Some(_) => Contents::Empty,
         };
         let is_fixed = self.has_mount_points && contents != Contents::Missing;

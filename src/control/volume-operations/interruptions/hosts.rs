@@ -11,6 +11,7 @@ use super::world::{CLAIMS, World, claim};
 use super::{READS, Scenario};
 use crate::host::NODE;
 use crate::record::{Choice, Order, Phase, Source};
+use crate::unclaimed::{UNCLAIMED, Unclaimed};
 use crate::volume::WANTED;
 
 const RECOVERY: Order = Order::Recover { is_new_machine: true, wait_seconds: 5, gives_up_nodes: false };
@@ -92,4 +93,51 @@ async fn a_blank_disk_is_not_backed_up() {
     let message = site.perform(&Order::Backup { claims: Vec::new(), may_init: false }).await.message;
     assert!(message.contains("lacks its data"), "{message}");
     assert_eq!(site.0.lock().snapshots.0.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn files_on_a_new_machine_are_reported_and_not_backed_up_until_a_restore() {
+    let commands = |site: &Site| -> Vec<String> {
+        let map = site.0.lock().store.get("configmaps", UNCLAIMED).cloned();
+        let record = map.map(|map| Unclaimed::of(&serde_json::from_value(map).unwrap())).unwrap_or_default();
+        record.groups().into_iter().map(|group| group.command).collect()
+    };
+    let backup = Order::Backup { claims: Vec::new(), may_init: false };
+    for has_survived in [true, false] {
+        let mut world = World::running().with_host_volumes();
+        world.disk("n1").has_survived = has_survived;
+        let site = Site::unscheduled(world);
+        assert_eq!(site.perform(&RECOVERY).await.phase, Phase::Succeeded);
+        if !has_survived {
+            assert_eq!(commands(&site), ["coracle volume restore shop/data shop/journal"]);
+            let message = site.perform(&backup).await.message;
+            assert!(message.contains("coracle volume dismiss"), "{message}");
+            assert_eq!(site.0.lock().snapshots.0.len(), 1);
+            let restore = Scenario::restore(Source::Backup(Choice::Newest), "n1").order;
+            let grace = site.reaches(|world| world.store.get("pods", "db").is_some_and(is_ending));
+            let end = async {
+                assert!(grace.await);
+                site.0.lock().end_grace_period();
+            };
+            let (status, ()) = tokio::join!(site.perform(&restore), end);
+            assert_eq!(status.phase, Phase::Succeeded, "{status:?}");
+        }
+        assert_eq!(commands(&site), [""; 0]);
+    }
+}
+
+fn is_ending(pod: &serde_json::Value) -> bool {
+    pod["metadata"]["deletionTimestamp"].is_string()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_forgets_only_the_copies_on_a_deleted_node() {
+    for (node, left) in [("n1", 0), ("n2", 1)] {
+        let mut world = World::running().with_host_volumes().with_former_copies(node);
+        world.store.remove("nodes", "n1");
+        let site = Site::unscheduled(world);
+        let status = site.perform(&Order::Release { claims: vec![claim("data")], only: None }).await;
+        assert_eq!(status.phase == Phase::Succeeded, left == 0, "{status:?}");
+        assert_eq!(site.0.lock().volume("data").former_copies().len(), left);
+    }
 }

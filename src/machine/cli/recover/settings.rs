@@ -121,6 +121,15 @@ pub(super) fn adopt_variables(s3: &mut Options) {
     }
 }
 
+/// Which of the snapshot's `servers` a machine replaces: the one with its `host` name, or else the `author` of the point.
+pub(super) fn replaced_server<'a>(servers: &[&'a str], host: &str, author: Option<&str>) -> Option<&'a str> {
+    let find = |name: &str| servers.iter().copied().find(|server| *server == name);
+    match servers {
+        [only] => Some(only),
+        _ => find(host).or_else(|| find(author?)),
+    }
+}
+
 /// Otherwise the server token has sealed its copies.
 pub(super) fn has_passphrase(old: &ServerSettings) -> bool {
     last(old, "snapshot-passphrase-file").is_some_and(|file| !file.is_empty()) || old.variables.contains_key(PASSPHRASE)
@@ -231,6 +240,14 @@ mod tests {
         }
         assert_eq!(place("/old/policy.yaml"), Some("/new/policy.yaml".into()));
         assert_eq!(place("/etc/coracle/registries.yaml"), Some("/etc/coracle/registries.yaml".into()));
+    }
+
+    #[test]
+    fn a_machine_replaces_the_server_of_its_name_or_else_that_of_the_point() {
+        assert_eq!(replaced_server(&["s1"], "n3", None), Some("s1"));
+        assert_eq!(replaced_server(&["s1", "s2"], "n3", Some("s2")), Some("s2"));
+        assert_eq!(replaced_server(&["s1", "s2"], "s1", Some("s2")), Some("s1"));
+        assert_eq!(replaced_server(&["s1", "s2"], "n3", None), None);
     }
 
     #[test]

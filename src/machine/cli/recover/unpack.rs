@@ -154,17 +154,21 @@ fn adapt_settings(
         files::write(&file, format!("{}\n", secret.text).as_bytes(), 0o600)?;
         adapted.give("snapshot-passphrase-file", file.display());
     }
-    // Pods and local volumes are bound to the name. Of several servers, any may still be running.
+    // Pods and local volumes are bound to the name.
     let is_named =
         configuration::intended_value(Role::Server, &args.flags, &process_environment, "node-name").is_some();
     adapted.dropped.retain(|name| name != "node-name" || !is_named);
-    if let [only] = coracle_raft::snapshot_head(&fetched.file)?.members.as_slice()
+    let head = coracle_raft::snapshot_head(&fetched.file)?;
+    let servers = Vec::from_iter(head.members.iter().map(|member| member.name.as_str()));
+    let (host, author) = (configuration::flags::node::host_name()?, point.map(|point| point.index.server.as_str()));
+    if let Some(server) = settings::replaced_server(&servers, &host, author)
         && args.join.is_none()
+        && (servers.len() == 1 || !is_named)
     {
         adapted.dropped.retain(|name| name != "node-name");
-        adapted.kept.insert("node-name".to_owned(), vec![only.name.clone()]);
+        adapted.kept.insert("node-name".to_owned(), vec![server.to_owned()]);
         if !is_named {
-            print_line(format_args!("This machine replaces the server {}, and takes its name.", only.name));
+            print_line(format_args!("This machine replaces the server {server}, and takes its name."));
         }
     }
     Ok(adapted)
