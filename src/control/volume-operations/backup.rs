@@ -318,6 +318,10 @@ impl<'a> Attempt<'a> {
             if !matches!(folder.contents, Contents::Files | Contents::Empty) {
                 return Err(Refusal::NoHostData { claim, node, path }.into());
             }
+            // First, since a recovery lists the claim before it is done with it.
+            if Box::pin(cluster.awaits_recovery(&claim)).await? {
+                return Err(Refusal::HostRecovering(claim).into());
+            }
             let uid = volume.request.metadata.uid.as_ref();
             if cluster.unclaimed().await?.entries.iter().any(|entry| Some(&entry.uid) == uid) {
                 return Err(Refusal::HostUnrestored(claim).into());

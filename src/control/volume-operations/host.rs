@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::catalog::Backup;
 use crate::cluster::{Cluster, Failure, Outcome, decode};
 use crate::node::unexpected;
-use crate::record::Claim;
+use crate::record::{Claim, Operation, Order};
 use crate::refusal::Refusal;
 use crate::run::POLL_INTERVAL;
 use crate::skipped::{self, Reason};
@@ -138,6 +138,16 @@ impl Cluster {
             self.api.client().send(Method::POST, &path, JSON, body).await.is_err_and(|it| it.code() == Some(400))
         };
         self.is_ready(node) && timeout(LEASE / 4, sent).await.unwrap_or(false) && self.responds(node).await
+    }
+
+    /// Whether a recovery on a new machine has yet to judge the claim's folder. A backup would make any files pass for its data.
+    pub async fn awaits_recovery(&self, claim: &Claim) -> Outcome<bool> {
+        let map = self.config_map(&format!("recover-{}", self.incarnation())).await?;
+        Ok(map.as_ref().and_then(Operation::of).is_some_and(|it| {
+            matches!(it.order, Order::Recover { is_new_machine: true, .. })
+                && !it.is_finished()
+                && it.status.pending.as_ref().is_none_or(|all| all.contains(claim))
+        }))
     }
 
     /// From then on, no pod starts on a missing folder, or on the empty one of a later machine.

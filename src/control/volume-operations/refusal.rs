@@ -72,6 +72,8 @@ pub(crate) enum Refusal {
          `coracle volume dismiss {0}`"
     )]
     HostUnrestored(Claim),
+    #[error("the recovery has not examined the folder of {0} yet; repeat the backup afterwards")]
+    HostRecovering(Claim),
     #[error("{path} on node {node} lacks its data; mount its disk, or run `coracle volume restore {claim}`")]
     NoHostData { claim: Claim, node: String, path: String },
     #[error(

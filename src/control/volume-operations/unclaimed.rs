@@ -210,10 +210,12 @@ impl Cluster {
     pub(crate) async fn list_unrestored(&self, volume: &Volume) -> Outcome {
         let _writing = self.writing.lock().await;
         let mut record = self.config_map(UNCLAIMED).await?.as_ref().map(Unclaimed::of).unwrap_or_default();
-        record.entries.retain(|entry| entry.claim != volume.claim);
+        // The entry of a later claim of this name keeps its backups from expiring.
+        let uid = volume.request.metadata.uid.clone().unwrap_or_default();
+        record.entries.retain(|entry| entry.uid != uid);
         record.entries.push(Entry {
             claim: volume.claim.clone(),
-            uid: volume.request.metadata.uid.clone().unwrap_or_default(),
+            uid,
             backup: String::new(),
             time: volume.status().stored.unwrap_or_else(Timestamp::now),
             needs_grant: false,

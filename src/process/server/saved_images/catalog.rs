@@ -27,7 +27,7 @@ use super::demand::{Demand, id_prefix};
 const MAX_LAYER_BYTES: u64 = 20 << 30;
 /// The bytes of the descriptions that a point holds for one node.
 pub(super) const MAX_DESCRIPTION_BYTES: usize = 1 << 20;
-/// What all nodes share of a point's index. An index of over 8 MiB would cost the point all its files.
+/// What all nodes share of a point's index. A server holds the catalogs of many indexes in memory at once.
 const MAX_INDEX_BYTES: usize = 4 << 20;
 /// What the index takes for the file of a layer, apart from the node's name.
 const LAYER_ENTRY_BYTES: usize = 224;
