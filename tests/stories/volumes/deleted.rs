@@ -165,7 +165,9 @@ fn a_volume_that_outgrows_its_claim_costs_its_own_pod_and_no_deleted_volume() {
     assert_eq!(site.deleted("/origin/claim"), ["ledger"]);
     assert!(folder.join("log").metadata().unwrap().len() > 20 << 20);
 
-    site.delete_all("deployment/app pvc/log");
+    // The Deployment stays, since its imported image would otherwise go first, and might be enough.
+    site.kubectl("scale deployment/app --replicas=0");
+    site.delete_all("pods,pvc --all");
     assert_eventually!(120, "the deleted log is purged, which is enough", {
         let left = site.deleted("/origin/claim");
         if left == ["ledger"] && !folder.exists() { Ok(()) } else { Err(format!("{left:?}")) }

@@ -3,7 +3,7 @@
 
 # The stories that need programs of other projects.
 with_clients=(alerts::alertmanager_ clients:: monitoring:: kms:: csi:: offsite:: recovery::manual::a_backup_)
-with_restic=(volumes::backups:: volumes::disasters::)
+with_restic=(volumes::backups:: volumes::claims:: volumes::disasters:: volumes::proof:: volumes::recovery::)
 
 # Fails if a filter selects no test, so that a renamed test does not drop out of its part.
 require_tests() { # test program, its arguments
