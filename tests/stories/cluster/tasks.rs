@@ -185,7 +185,7 @@ fn each_task_that_panics_is_reported_and_the_cluster_works_on() {
     let first = running(&cluster, "first");
     let threads =
         [Watchdog, AuditLog, NetworkRecall, KernelNotifications, HostNetwork, Overlay, ServiceProxy, NetworkPolicy];
-    let finished = [PodAdmission, AccessConfiguration, Kms, Snapshots, Swap, Cni];
+    let finished = [PodAdmission, AccessConfiguration, Kms, Snapshots, Swap, Cni, RuntimeUpkeep];
     let tasks = except(&except(&tasks, &threads), &finished);
     tasks.iter().for_each(|task| inject(&cluster.hosts[SERVER], task.name()));
     publish(&cluster, "second");
