@@ -223,7 +223,7 @@ fn a_drill_posts_nothing_and_a_server_without_the_setting_is_reported_by_another
     start(&mut cluster, second, &[&url]);
     let available = coracle_common::room::measure(&disk.at).unwrap().available.bytes;
     run(Command::new("fallocate").arg(format!("-l{}", available - (50 << 20))).arg(disk.at.join("foreign")));
-    hook.wait_for("warning", "node s1: the disk of");
+    hook.wait_for("warning", "s1/data is filling up");
     cluster.apply(first, BROKEN);
     hook.wait_for("warning", "ghost");
     assert_eq!(["warning", "critical"].map(|label| hook.lines(label, "drill").len()), [0, 0]);
