@@ -1,6 +1,9 @@
 # shellcheck shell=bash disable=SC2154
 # The parts of tests/run that compile. $run is set there.
 
+# Huge pages save the compiler up to a tenth of its time. Other programs must not inherit the setting, because tests measure memory.
+cargo_with_huge_pages() { MALLOC_CONF=thp:always,metadata_thp:always cargo "$@"; }
+
 # Runs a cargo command on the whole workspace without compiling the dependencies again: they come from the release build. The
 # workspace's own crates are unoptimized and keep their assertions. Final artifacts go to target/tests, so that the
 # unoptimized binary does not replace the release binary.
@@ -20,7 +23,7 @@ cargo_for_selected_tests() { # command, its arguments with the packages
 			options+=(--config "profile.release.package.$name.$setting")
 		done
 	done
-	cargo "$command" "${options[@]}" --locked --release "$@"
+	cargo_with_huge_pages "$command" "${options[@]}" --locked --release "$@"
 }
 
 # Builds all test programs, once in a run. With --package, cargo would select other features and rebuild dependencies.
@@ -28,7 +31,14 @@ compile_tests() (
 	flock 9
 	[ ! -e "$run/programs.json" ] || return 0
 	[ -z "${COMPILED_PROGRAMS:-}" ] || { cp "$COMPILED_PROGRAMS" "$run/programs.json"; return; }
-	cargo_for_tests test --no-run --tests --message-format=json-render-diagnostics >"$run/programs.partial" &&
+	targets=(--tests)
+	# Clippy contains the compiler, so linting adds little to this build. A run of its own would analyse every crate again.
+	if [ -n "${LINT_WHILE_COMPILING:-}" ]; then
+		require_cargo_command clippy
+		export RUSTC_WORKSPACE_WRAPPER=clippy-driver CARGO_BUILD_WARNINGS=deny
+		targets=(--all-targets --keep-going)
+	fi
+	cargo_for_tests build "${targets[@]}" --message-format=json-render-diagnostics >"$run/programs.partial" &&
 		mv "$run/programs.partial" "$run/programs.json"
 ) 9>"$run/programs.lock"
 
@@ -53,7 +63,7 @@ for message in map(json.loads, sys.stdin):
 # Exports CORACLE_BIN. Unless the caller has set it, it is the release build of the current sources.
 use_binary() {
 	if [ -z "${CORACLE_BIN:-}" ] && [ ! -e "$run/built" ]; then
-		cargo build --locked --release --package coracle || return
+		cargo_with_huge_pages build --locked --release --package coracle || return
 		touch "$run/built"
 	fi
 	CORACLE_BIN=$(coracle_binary)
