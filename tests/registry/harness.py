@@ -19,7 +19,7 @@ PRIVATE_FOLDERS = ["/run", "/dev/shm", "/var/lib/containers", "/etc/cni"]
 def workspace(profile="release", *packages):
     """Isolates the script from the caller's settings for clients, and yields a temporary folder that is also their home."""
     prepare(profile, *packages)
-    isolate("KILLS", "SEED", "SIZE", "ROUNDS")
+    isolate("KILLS", "LAYERS", "SEED", "SIZE", "ROUNDS")
     os.environ["GOCACHE"] = f"{os.environ.pop('XDG_CACHE_HOME', Path.home() / '.cache')}/go-build"
     for folder in filter(os.path.isdir, PRIVATE_FOLDERS):
         run("mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", folder)
