@@ -216,6 +216,11 @@ impl Reads {
     }
 }
 
+/// The copy of an object other than a Secret in the folder of a pod. This blocks.
+pub(crate) fn copy_of_pod<T: DeserializeOwned>(pod_dir: &Path, name: &str) -> Option<T> {
+    coracle_apimachinery::json::from_slice(&fs::read(pod_dir.join(FOLDER).join(file_name(name))).ok()?).ok()
+}
+
 /// A path of the API, or another name, as the name of one file.
 fn file_name(name: &str) -> String {
     let mut escaped = query_escape(name.trim_start_matches('/'));

@@ -69,6 +69,7 @@ fn open(instance: &Instance) -> anyhow::Result<ImageStore> {
             instance.data_dir.display()
         );
     }
+    coracle_common::room::defer_to(&instance.data_dir);
     let folder = instance.data_dir.join(STORE);
     ImageStore::open(&folder, false).with_context(|| format!("open the image store {}", folder.display()))
 }

@@ -100,6 +100,30 @@ fn a_server_that_starts_on_a_full_disk_evicts_only_the_pod_that_fills_it() {
 }
 
 #[test]
+fn a_start_on_a_full_disk_stops_a_volume_beyond_its_claim_and_spares_its_neighbour() {
+    let mut cluster = Cluster::empty();
+    cluster.add(Role::Server, &[]);
+    let _disk = cluster.small_disk(0);
+    cluster.start(0);
+    cluster.wait_ready(0);
+    let neighbour = start_pod(&cluster, "neighbour", json!({"emptyDir": {}}));
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}});
+    let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "c"}, "spec": spec});
+    cluster.apply(0, &claim.to_string());
+    let writer = start_pod(&cluster, "writer", json!({"persistentVolumeClaim": {"claimName": "c"}}));
+    let container = container_of(&neighbour).unwrap();
+    fs::write(format!("/proc/{container}/root/v/data"), vec![1; 15 << 20]).unwrap();
+    has_reserve(&cluster.hosts[0]);
+
+    cluster.hosts[0].kill9();
+    keep_filling(&writer, "v/large");
+    cluster.start(0);
+    is_evicted(&cluster, "writer");
+    assert_eq!(container_of(&neighbour), Ok(container));
+    drop(cluster);
+}
+
+#[test]
 fn a_server_waits_for_a_disk_that_it_cannot_free_and_loses_nothing() {
     let mut cluster = Cluster::empty();
     cluster.add(Role::Server, &["--disable-agent"]);

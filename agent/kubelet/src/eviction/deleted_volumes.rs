@@ -10,7 +10,7 @@ use coracle_host::events::EventType;
 
 use super::disk::Crisis;
 use super::growth::{Growth, Level};
-use super::signals::{self, Signal, Thresholds};
+use super::signals::{self, Resource, Signal, Thresholds};
 use super::{EvictionManager, GRACE, INTERVAL};
 
 impl EvictionManager {
@@ -33,7 +33,7 @@ impl EvictionManager {
                 tokio::time::sleep(INTERVAL).await;
             }
             let deleted = deleted.clone();
-            let watched = self.watches_disk().then(|| self.context.config.agent_dir());
+            let watched = self.watches(Resource::Disk).then(|| self.context.config.agent_dir());
             let maintain = coracle_tasks::spawn_blocking(move || {
                 let mut bases = deleted.maintain(is_shared);
                 bases.retain(|base| {

@@ -180,12 +180,8 @@ impl EvictionManager {
         (!must_wait).then_some(outcome)
     }
 
-    /// Whether the settings evict pods for the bytes of a disk.
-    pub(super) fn watches_disk(&self) -> bool {
-        self.watches(Resource::Disk)
-    }
-
-    fn watches(&self, resource: Resource) -> bool {
+    /// Whether the settings evict pods for a resource of a disk.
+    pub(super) fn watches(&self, resource: Resource) -> bool {
         signals_of(resource).into_iter().any(|signal| self.thresholds.amount(signal, u64::MAX) > 0)
     }
 

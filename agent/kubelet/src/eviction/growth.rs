@@ -204,7 +204,7 @@ pub(super) fn note_stop(agent_dir: &Path, disk: &Path) {
     }
 }
 
-fn marker(agent_dir: &Path, disk: &Path) -> PathBuf {
+pub(super) fn marker(agent_dir: &Path, disk: &Path) -> PathBuf {
     agent_dir.join(format!("overgrown-{}", fs::metadata(disk).map_or(0, |found| found.dev())))
 }
 

@@ -15,6 +15,7 @@ use coracle_runtime::cgroup::{Hierarchy, slices};
 use coracle_runtime::halt::{self, LeftContainer};
 use coracle_runtime::layers::WritableLayer;
 use coracle_runtime::{FilesystemUsage, labels, qos, stats};
+use coracle_volumes::sizes;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::rank::{self, PodUsage};
@@ -39,6 +40,11 @@ pub struct PodFiles {
 pub struct Footprints(BTreeMap<String, FilesystemUsage>);
 
 impl Footprints {
+    /// Whether no pod is covered.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// The uid of the pod that has grown most, if that is by at least `least`.
     pub(super) fn grown_most(&self, before: &Footprints, least: u64, resource: Resource) -> Option<&str> {
         let growths = self.0.iter().filter_map(|(uid, now)| {
@@ -113,10 +119,35 @@ impl PodFiles {
         Footprints(self.evictable().map(of).gather())
     }
 
+    /// Measures the writable volumes that exceed their claims, or the same share of the disk's inodes. It omits other pods.
+    pub fn oversized(&self, resource: Resource) -> Footprints {
+        let disk = room::measure(&self.agent_dir).unwrap_or_default().capacity;
+        let unit = if resource == Resource::Inodes { disk.bytes.checked_div(disk.inodes).unwrap_or(0) } else { 1 };
+        let mut pods = BTreeMap::<String, FilesystemUsage>::new();
+        for volume in self.evictable().flat_map(|pod| sizes::of_pod(&self.folder(pod), pod)) {
+            let Some((uid, requested)) = volume.pods.into_iter().next().zip(volume.requested) else { continue };
+            // A hostPath may contain the whole data directory.
+            if self.agent_dir.starts_with(&volume.path) {
+                continue;
+            }
+            let used = self.measure(vec![volume.path]);
+            if amount(used, resource).saturating_mul(unit) > requested {
+                let sum = pods.entry(uid).or_default();
+                sum.used_bytes += used.used_bytes;
+                sum.inodes_used += used.inodes_used;
+            }
+        }
+        Footprints(pods)
+    }
+
+    /// Whether a pod has been stopped in this shortage because it kept filling the disk.
+    pub fn has_stopped_writer(&self) -> bool {
+        growth::marker(&self.agent_dir, &self.agent_dir).exists()
+    }
+
     /// Evicts the pod that has grown most, if that is by at least `least` bytes or inodes. Its persistent volumes keep their data.
     /// Returns whether there was one. The node must not be running.
-    pub fn evict_growing(&self, before: &Footprints, least: u64, shortage: &Shortage) -> bool {
-        let after = self.footprints();
+    pub fn evict_growing(&self, before: &Footprints, after: &Footprints, least: u64, shortage: &Shortage) -> bool {
         let uid = after.grown_most(before, least, shortage.signal.resource());
         let writer = self.evictable().find(|pod| Some(containers::uid(pod)) == uid);
         writer.is_some_and(|pod| {

@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::ledger::{Lane, Ledger};
-pub use self::sources::Stored;
+pub use self::sources::{Stored, of_pod};
 
 /// How long a caller waits for a round. It is below the time that a source of evidence may take.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(700);

@@ -20,7 +20,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use super::ledger::Source;
 use super::{Measured, Presence, ROUND_TIMEOUT, Sizes, Storage};
 use crate::record::{self, Record};
-use crate::{VolumeHost, deleted, k3s_paths};
+use crate::{VolumeHost, deleted, k3s_paths, reads};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// However often a round is requested.
@@ -64,7 +64,9 @@ impl Sizes {
             if settled.as_ref().is_none_or(|(known, then)| *known != uids || then.elapsed() > PODS_INTERVAL) {
                 let mut mounted = Vec::new();
                 for (pod, _) in &pods {
-                    mounted.extend(Box::pin(of_pod(host, pod)).await);
+                    let (folder, pod) = (host.pods_dir.join(containers::uid(pod)), pod.clone());
+                    let read = coracle_tasks::spawn_blocking(move || of_pod(&folder, &pod));
+                    mounted.extend(read.await.unwrap_or_default());
                 }
                 self.ledger.lock().report(Source::Pods, mounted, Instant::now());
                 // A pod that has not started may still get records.
@@ -169,12 +171,11 @@ impl Stored {
     }
 }
 
-/// It reads only what the node has kept for the pod, so it needs no server.
-async fn of_pod(host: &VolumeHost, pod: &Pod) -> Vec<Measured> {
+/// The claims of a pod, without their sizes. It reads only the pod's `folder`, so it needs no server. This blocks.
+pub fn of_pod(folder: &Path, pod: &Pod) -> Vec<Measured> {
     let (uid, namespace) = (containers::uid(pod), containers::namespace(pod));
-    let folder = host.pods_dir.join(uid);
     let mut found = Vec::new();
-    for (name, record) in coracle_tasks::spawn_blocking(move || record::load(&folder)).await.unwrap_or_default() {
+    for (name, record) in record::load(folder) {
         let (path, is_read_only) = match record {
             Record::Local(local) => (local.path, local.read_only),
             Record::HostPath(host_path) => (PathBuf::from(host_path.source.path), host_path.read_only),
@@ -183,8 +184,8 @@ async fn of_pod(host: &VolumeHost, pod: &Pod) -> Vec<Measured> {
         let volume = containers::spec(pod).volumes.iter().flatten().find(|volume| volume.name == name);
         let Some(claim) = volume.and_then(|volume| claim_name(pod, volume)) else { continue };
         let key = PERSISTENT_VOLUME_CLAIMS.object(namespace, &claim);
-        let copy: Option<Option<PersistentVolumeClaim>> = host.reads(pod).recall(&key).await;
-        let capacity = copy.flatten().and_then(|copy| copy.status?.capacity?.remove("storage"));
+        let copy: Option<PersistentVolumeClaim> = reads::copy_of_pod(folder, &key);
+        let capacity = copy.and_then(|copy| copy.status?.capacity?.remove("storage"));
         found.push(Measured {
             path,
             namespace: namespace.to_owned(),

@@ -1,8 +1,7 @@
 //! What a server derives from objects. From routes and their Secrets, that is the compiled rules of the leader and of the feed, and
 //! the table of its own proxy. From definitions and policies, it is their compiled expressions.
 //!
-//! It counts towards the total only, because namespaces have limits of their own for routes. An object counts whether or not it is
-//! in use now, since one write of another object can change that.
+//! It counts towards the total only, because namespaces have limits of their own for routes.
 
 use crate::kinds::resources::Resource;
 use coracle_apimachinery::ordering::Gather;
@@ -34,12 +33,12 @@ const KEYS: [&str; 8] =
     ["tls.crt", "tls.key", "coracle-previous.crt", "coracle-previous.key", "ca.crt", "tls.ca", "auth", "users"];
 /// The copies of such a value: the server's, the proxy's, and the passing ones of a node that saves its routes.
 const COPIES: u64 = 2;
-/// The least that a Secret with one of [`KEYS`] counts.
+/// The least that a Secret or ConfigMap of a route counts.
 const SECRET_MIN: u64 = 12 << 10;
 /// The most that a Secret with a usual certificate counts.
-const SECRET_USUAL: u64 = 48 << 10;
+pub const SECRET_USUAL: u64 = 48 << 10;
 
-/// The bytes that are derived from a stored object.
+/// The bytes that are derived from a stored object if it is in use. The use of a Secret is guessed from its keys.
 pub fn weigh(resource: &Resource, json: &[u8]) -> u64 {
     let weigh: fn(&str) -> u64 = match (&*resource.group, &*resource.kind) {
         ("", "Secret") => secret,
@@ -54,13 +53,14 @@ pub fn weigh(resource: &Resource, json: &[u8]) -> u64 {
     std::str::from_utf8(json).map_or(0, weigh)
 }
 
-/// What storing `value` in place of `stored` adds. The renewal of a certificate adds nothing until the next count, so that the
-/// routes of a full cluster keep working.
-pub fn growth(resource: &Resource, value: &[u8], stored: Option<&[u8]>) -> u64 {
-    let new = weigh(resource, value);
-    let old = stored.filter(|_| new > 0).map_or(0, |stored| weigh(resource, stored));
-    let is_renewal = &*resource.kind == "Secret" && old > 0 && new <= SECRET_USUAL;
-    if is_renewal { 0 } else { new.saturating_sub(old) }
+/// The same for a Secret or ConfigMap that routes name, and of which so many hosts have their own copy.
+pub fn named(json: &[u8], hosts: u64) -> u64 {
+    data(json).max(SECRET_MIN) + hosts * data(json)
+}
+
+/// The copies of all data of a Secret or ConfigMap.
+pub fn data(json: &[u8]) -> u64 {
+    COPIES * scan::find(json, &["data"]).map_or(0, <[u8]>::len) as u64
 }
 
 fn secret(json: &str) -> u64 {
@@ -71,7 +71,7 @@ fn secret(json: &str) -> u64 {
     }
 }
 
-fn ingress(json: &str) -> u64 {
+pub fn ingress(json: &str) -> u64 {
     let (mut hosts, mut paths, mut regexes) = (BTreeSet::new(), 0_u64, 0_u64);
     for rule in scan::items(member(json, &["spec", "rules"])) {
         hosts.insert(member(rule, &["host"]));
@@ -145,12 +145,12 @@ fn policy(json: &str) -> u64 {
 }
 
 /// The raw JSON at `path`, or nothing.
-fn member<'a>(json: &'a str, path: &[&str]) -> &'a str {
+pub fn member<'a>(json: &'a str, path: &[&str]) -> &'a str {
     scan::find_str(json, path).unwrap_or_default()
 }
 
 /// The length of the list at `path`. An empty one stands for a default.
-fn at_least_one(json: &str, path: &[&str]) -> u64 {
+pub fn at_least_one(json: &str, path: &[&str]) -> u64 {
     scan::items(member(json, path)).count().max(1) as u64
 }
 

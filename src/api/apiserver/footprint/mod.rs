@@ -11,6 +11,7 @@
 //! | here | which account a write is charged to; refusals |
 //! | `weight` | what one object counts |
 //! | `derived` | what compiled routes, certificates and expressions add to the total |
+//! | `routing` | which routes are served, and which Secrets and ConfigMaps they name |
 //! | `account` | when an account is full, and when it is counted again |
 //! | `census` | counting in the store; the limit |
 //! | `finished` | deleting finished pods to make room |
@@ -22,6 +23,7 @@ mod derived;
 mod finished;
 #[cfg(test)]
 mod finished_tests;
+mod routing;
 #[cfg(test)]
 mod tests;
 mod total;
@@ -30,6 +32,7 @@ mod weight;
 use self::account::{Account, Ceiling, Growth, Limit, SMALL_GROWTH};
 use self::census::{Census, SYSTEM};
 pub use self::census::{OVERRIDES, check_overrides, configured};
+use self::routing::{Role, Routing};
 use self::total::Total;
 pub use self::total::{KEY as TOTAL_KEY, Scale, limit as total_limit};
 use self::weight::Form;
@@ -70,6 +73,7 @@ pub struct Footprints {
     entries: Arc<Mutex<HashMap<Bytes, Entry>>>,
     keeps_finished_pods: Arc<AtomicBool>,
     total: Arc<Total>,
+    routing: Arc<Routing>,
 }
 
 struct Entry {
@@ -93,6 +97,11 @@ impl Footprints {
     /// Makes a full namespace refuse writes instead of losing finished pods.
     pub fn keep_finished_pods(&self) {
         self.keeps_finished_pods.store(true, Ordering::Relaxed);
+    }
+
+    /// Takes out of the total what the built-in ingress would derive.
+    pub fn disable_ingress(&self) {
+        self.routing.is_disabled.store(true, Ordering::Relaxed);
     }
 
     /// The limits at which this server has refused writes lately.
@@ -130,8 +139,9 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
         return check_overrides(value);
     }
     let scope = scope(call);
-    // Most of these are heartbeats, which are not worth weighing.
-    if scope.is_none() && stored.is_some_and(|stored| value.len() <= stored.len()) {
+    // Most of these are heartbeats, which are not worth weighing. A shorter route can be served, or name a larger object.
+    if scope.is_none() && Role::of(resource) != Role::Route && stored.is_some_and(|stored| value.len() <= stored.len())
+    {
         return Ok(());
     }
     let form = Form::of(resource);
@@ -140,24 +150,32 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
     }
     let weight = form.weigh(value).saturating_sub(stored.map_or(Weight::ZERO, |stored| form.weigh(stored)));
     let is_small = SMALL_GROWTH.covers(weight);
-    let derived = derived::growth(resource, value, stored);
+    let routing = &call.server.footprints().routing;
+    let derived = routing.growth(call.server.backend().store(), resource, value, stored).map_err(Status::internal)?;
     // Of a definition, the total counts the stored bytes.
-    let with_derived = weight + Weight { memory: derived, stored: derived };
-    if with_derived == Weight::ZERO || (SMALL_GROWTH.covers(with_derived) && call.identity.is_control_loop()) {
-        return Ok(());
+    let with_derived = weight + Weight { memory: derived.weight, stored: derived.weight };
+    let is_free =
+        with_derived == Weight::ZERO || (SMALL_GROWTH.covers(with_derived) && call.identity.is_control_loop());
+    if !is_free {
+        let created = stored.is_none().then_some(value);
+        if let Some(scope) = scope {
+            let ceiling = match stored {
+                None => Ceiling::Limit,
+                Some(_) if is_small || is_report(call) => Ceiling::Double,
+                Some(_) => Ceiling::QuarterMore,
+            };
+            // Updates reclaim too: the Jobs and finished pods of control loops alone can take a namespace beyond the ceiling for
+            // updates.
+            let may_reclaim = call.identity.user().as_node().is_none();
+            charge_namespace(call, scope, Growth { weight, ceiling, is_dry_run: dry_run, may_reclaim }, created)
+                .await?;
+        }
+        total::charge(call, with_derived, created, dry_run).await?;
     }
-    let created = stored.is_none().then_some(value);
-    let Some(scope) = scope else { return total::charge(call, with_derived, created, dry_run).await };
-    let ceiling = match stored {
-        None => Ceiling::Limit,
-        Some(_) if is_small || is_report(call) => Ceiling::Double,
-        Some(_) => Ceiling::QuarterMore,
-    };
-    // Updates reclaim too: the Jobs and finished pods of control loops alone can take a namespace beyond the ceiling for updates.
-    let may_reclaim = call.identity.user().as_node().is_none();
-    let growth = Growth { weight, ceiling, is_dry_run: dry_run, may_reclaim };
-    charge_namespace(call, scope, growth, created).await?;
-    total::charge(call, with_derived, created, dry_run).await
+    if !dry_run && !derived.names.is_empty() {
+        routing.admit(derived.names);
+    }
+    Ok(())
 }
 
 async fn charge_namespace(call: &Call<'_>, scope: Scope, growth: Growth, created: Option<&[u8]>) -> Result<(), Status> {

@@ -8,6 +8,7 @@ mod reclaim;
 
 use super::account::{self, SMALL_GROWTH};
 use super::census::{self, OVERRIDES, SYSTEM};
+use super::routing::Role;
 use super::weight::{Form, Weight, around_managed_fields};
 use super::{FINDING_TTL, derived, expires, is_report};
 use crate::kinds::resources::Resource;
@@ -90,7 +91,7 @@ struct Growth<'a> {
 enum Change {
     Creation,
     Update,
-    /// A small update, or a status.
+    /// A small update, a status, or the renewal of a usual certificate.
     Upkeep,
     /// What a node writes to join and to stay. It is essential unless such objects are what fills the cluster.
     Registration,
@@ -266,11 +267,12 @@ fn change(call: &Call<'_>, weight: Weight, is_new: bool) -> Change {
     let kind = if call.resource.definition().is_none() { &*call.resource.kind } else { "" };
     let is_for_node = matches!(kind, "Node" | "CSINode" | "Lease" | "CertificateSigningRequest");
     let is_small_update = !is_new && SMALL_GROWTH.covers(weight);
+    let is_renewal = !is_new && kind == "Secret" && weight.memory <= derived::SECRET_USUAL;
     if is_trusted && (is_system || is_small_update) {
         Change::Essential
     } else if is_system && is_for_node {
         Change::Registration
-    } else if is_small_update || is_report(call) {
+    } else if is_small_update || is_renewal || is_report(call) {
         Change::Upkeep
     } else if is_new {
         Change::Creation
@@ -330,16 +332,22 @@ async fn recount(server: ApiServer) {
 fn count(server: &ApiServer, limit: u64) -> Result<Count, StoreError> {
     let registry = server.registry().snapshot();
     let resources = registry.groups().flat_map(|group| &group.resources).filter(|resource| !expires(resource));
-    let kinds: BTreeMap<Bytes, _> = resources.map(|resource| (resource.collection_key(""), resource)).gather();
+    // The routes come before what they name.
+    let kinds: BTreeMap<(bool, Bytes), _> =
+        resources.map(|resource| ((Role::of(resource) == Role::Data, resource.collection_key("")), resource)).gather();
+    let (store, routing) = (server.backend().store(), &server.footprints().routing);
+    let mut survey = routing.begin_count(store)?;
     let mut namespaces = BTreeMap::<String, u64>::new();
     let mut scale = Scale::default();
-    for (prefix, resource) in kinds {
-        census::visit(server.backend().store(), &prefix, &mut |row| {
+    for ((_, prefix), resource) in kinds {
+        census::visit(store, &prefix, &mut |row| {
             let name = String::from_utf8_lossy(&row.key[prefix.len()..]);
             let namespace = name.split_once('/').map_or("", |(namespace, _)| namespace);
-            *namespaces.entry(namespace.to_owned()).or_default() += scale.weigh(resource, namespace, &row.value);
+            *namespaces.entry(namespace.to_owned()).or_default() +=
+                scale.cached(resource, namespace, &row.value) + survey.weigh(resource, namespace, &row.value);
         })?;
     }
+    routing.end_count(survey);
     let weight = namespaces.values().sum();
     namespaces.retain(|_, weight| *weight >= limit / LARGE_DIVISOR);
     Ok(Count { weight, large: namespaces })
@@ -350,12 +358,16 @@ fn count(server: &ApiServer, limit: u64) -> Result<Count, StoreError> {
 pub struct Scale(SizeEstimator);
 
 impl Scale {
-    /// The bytes that an object counts against the limit of all objects.
+    /// The bytes that an object counts against the limit of all objects, if all routes and certificates are in use.
     pub fn weigh(&mut self, resource: &Resource, namespace: &str, json: &[u8]) -> u64 {
+        self.cached(resource, namespace, json) + derived::weigh(resource, json)
+    }
+
+    fn cached(&mut self, resource: &Resource, namespace: &str, json: &[u8]) -> u64 {
         match Form::of(resource) {
             _ if expires(resource) => 0,
             form if form.is_finished_pod(json) => cached_weight(&mut self.0, namespace, json),
-            form => cost(resource, form.weigh(json)) + derived::weigh(resource, json),
+            form => cost(resource, form.weigh(json)),
         }
     }
 }
@@ -453,33 +465,84 @@ mod tests {
         assert_eq!(h.post(&accounts("quiet"), object(0)).await.0, 201);
     }
 
+    const SECRETS: &str = "/api/v1/namespaces/a/secrets";
+    const MAPS: &str = "/api/v1/namespaces/a/configmaps";
+    const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/a/ingresses";
+    const CLASSES: &str = "/apis/networking.k8s.io/v1/ingressclasses";
+
+    fn certificate(length: usize) -> Value {
+        json!({"tls.crt": "A".repeat(length), "tls.key": "A".repeat(2400)})
+    }
+
+    /// Creates up to 400 Ingresses with a certificate each, and returns how many were accepted.
+    async fn fill_with_ingresses(h: &Harness, class: &str) -> usize {
+        for created in 0..400 {
+            let (name, host) = (format!("o{created}"), format!("o{created}.test"));
+            let metadata = json!({"name": name});
+            let spec = json!({"ingressClassName": class, "rules": [{"host": host}], "tls": [{"hosts": [host], "secretName": name}]});
+            if h.post(SECRETS, json!({"metadata": metadata, "data": certificate(4400)})).await.0 != 201
+                || h.post(INGRESSES, json!({"metadata": metadata, "spec": spec})).await.0 != 201
+            {
+                return created;
+            }
+        }
+        400
+    }
+
     #[tokio::test(start_paused = true)]
     async fn ingresses_and_their_certificates_fill_the_total_and_can_then_be_renewed_and_deleted() {
         let h = small_cluster().await;
-        let (secrets, ingresses) =
-            ("/api/v1/namespaces/a/secrets", "/apis/networking.k8s.io/v1/namespaces/a/ingresses");
-        let data = |length: usize| json!({"tls.crt": "A".repeat(length), "tls.key": "A".repeat(2400)});
-        let mut created = 0;
-        loop {
-            let metadata = json!({"name": format!("o{created}")});
-            let spec = json!({"rules": [{"host": format!("o{created}.test")}]});
-            if h.post(secrets, json!({"metadata": metadata, "data": data(4400)})).await.0 != 201
-                || h.post(ingresses, json!({"metadata": metadata, "spec": spec})).await.0 != 201
-            {
-                break;
-            }
-            created += 1;
-            assert!(created < 200);
+        let created = fill_with_ingresses(&h, "coracle").await;
+        assert!((80..200).contains(&created), "{created}");
+
+        let ann = Identity::in_process("ann", &[]);
+        let renew = async |number: usize, length: usize| {
+            let patch = json!({"data": certificate(length)});
+            h.send_as(&ann, "PATCH", &format!("{SECRETS}/o{number}"), &MERGE, patch).await.0
+        };
+        assert_eq!(renew(0, 500_000).await, 403);
+        // Each adds 30 KiB, and the reserve has 512.
+        let mut grown = 0;
+        while renew(grown, 20_000).await == 200 {
+            grown += 1;
         }
-        assert!(created > 80, "{created}");
+        assert!((10..30).contains(&grown), "{grown}");
 
         store_pods(&h, "Pending").await;
-        let ann = Identity::in_process("ann", &[]);
-        for (length, expected) in [(8000, 200), (100_000, 403)] {
-            let patch = json!({"data": data(length)});
-            assert_eq!(h.send_as(&ann, "PATCH", &format!("{secrets}/o0"), &MERGE, patch).await.0, expected);
+        assert_eq!(renew(50, 4396).await, 200);
+        assert_eq!(h.send_as(&ann, "DELETE", &format!("{INGRESSES}/o0"), &[], Value::Null).await.0, 200);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ingresses_that_nothing_serves_add_nothing_until_a_class_adopts_them() {
+        let class = |controller: &str| json!({"metadata": {"name": "other"}, "spec": {"controller": controller}});
+        let h = small_cluster().await;
+        assert_eq!(fill_with_ingresses(&h, "other").await, 400);
+        assert_eq!(h.post(CLASSES, class("coracle.io/ingress")).await.0, 403);
+        assert_eq!(h.post(CLASSES, class("example.com/other")).await.0, 201);
+
+        let h = small_cluster().await;
+        h.server.footprints().disable_ingress();
+        assert_eq!(fill_with_ingresses(&h, "coracle").await, 400);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_config_map_counts_once_a_route_names_it_whichever_comes_first() {
+        let h = small_cluster().await;
+        let map = |name: &str| json!({"metadata": {"name": name}, "data": {"x-a": "x".repeat(600_000)}});
+        let ingress = |name: &str| {
+            let annotations = json!({"nginx.ingress.kubernetes.io/auth-proxy-set-headers": name});
+            json!({"metadata": {"name": name, "annotations": annotations}, "spec": {"rules": [{"host": "a.test"}]}})
+        };
+        for name in ["first", "second", "third", "fourth"] {
+            assert_eq!(h.post(MAPS, map(name)).await.0, 201);
         }
-        assert_eq!(h.send_as(&ann, "DELETE", &format!("{ingresses}/o0"), &[], Value::Null).await.0, 200);
+        assert_eq!(h.post(INGRESSES, ingress("first")).await.0, 201);
+        h.server.footprints().total.count_again(&h.server).await;
+        assert_eq!(h.post(INGRESSES, ingress("second")).await.0, 403);
+        assert_eq!(h.post(INGRESSES, ingress("later")).await.0, 201);
+        assert_eq!(h.post(MAPS, map("later")).await.0, 403);
+        assert_eq!(h.post(MAPS, map("unused")).await.0, 201);
     }
 
     #[tokio::test(start_paused = true)]

@@ -37,7 +37,7 @@ const LARGE: u64 = 64 << 10;
 /// that they name, so they count as memory only beyond this multiple of that weight.
 const USUAL_MANAGERS: u64 = 4;
 /// The groups of the custom resources that the ingress keeps whole.
-const ROUTING_GROUPS: [&str; 3] = ["gateway.networking.k8s.io", "traefik.io", "traefik.containo.us"];
+pub(super) const ROUTING_GROUPS: [&str; 3] = ["gateway.networking.k8s.io", "traefik.io", "traefik.containo.us"];
 
 /// Bytes of two resources, each of which has its own limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

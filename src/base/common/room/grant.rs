@@ -10,12 +10,12 @@ use parking_lot::Mutex;
 
 use super::order::{Goal, Kind, Need};
 use super::reclaim::{self, reclaim, survey};
-use super::{Amount, Space, measure};
+use super::{Amount, Space, measure, remote};
 
 /// Bytes that are left to the store on a disk that is below the eviction threshold already.
 const LAST_SPACE: u64 = 64 << 20;
 /// How long a thread waits for the consumers.
-const RECLAIM_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const RECLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The grants that are held, the oldest first.
 static GRANTS: Mutex<Vec<Arc<Promise>>> = Mutex::new(Vec::new());
@@ -109,7 +109,11 @@ impl Purpose {
             Err(refusal) => refusal,
             granted => return granted,
         };
-        Box::pin(make_room(refusal)).await;
+        let NoRoom { directory, lack, .. } = refusal;
+        match remote::OWNER.get() {
+            Some(owner) => _ = reclaim::blocking(&directory, move |path| remote::request(owner, path, lack).ok()).await,
+            None => Box::pin(make_room(directory, lack)).await,
+        }
         self.attempt(path, needed).await
     }
 
@@ -119,11 +123,15 @@ impl Purpose {
     /// The room cannot be made.
     pub fn grant_blocking(self, path: &Path, needed: Amount) -> Result<Grant, NoRoom> {
         self.try_grant(path, needed).or_else(|refusal| {
+            if remote::OWNER.get().is_some_and(|owner| remote::request(owner, &refusal.directory, refusal.lack).is_ok())
+            {
+                return self.try_grant(path, needed);
+            }
             let Some(runtime) = reclaim::runtime() else { return Err(refusal) };
             let (running, ended) = std::sync::mpsc::channel::<()>();
             let _context = runtime.enter();
             coracle_tasks::spawn(async move {
-                make_room(refusal).await;
+                make_room(refusal.directory, refusal.lack).await;
                 drop(running);
             });
             let _ = ended.recv_timeout(RECLAIM_TIMEOUT);
@@ -160,7 +168,7 @@ impl Purpose {
     }
 }
 
-async fn make_room(NoRoom { directory, lack, .. }: NoRoom) {
+pub(super) async fn make_room(directory: PathBuf, lack: Amount) {
     let Some(space) = reclaim::blocking(&directory, |path| measure(path).ok()).await else { return };
     let wanted = lack.combine(space.available, |lack, there| if lack == 0 { 0 } else { there.saturating_add(lack) });
     let need = Need { wanted, reach: Kind::EXPENDABLE, goal: Goal::Whole };

@@ -10,11 +10,13 @@
 //! | `grant` | requests for room, which count against each other |
 //! | `order` | what goes first, and whether anything goes (pure) |
 //! | `reclaim` | the consumers of this process, and the removal of what the order has chosen |
+//! | `remote` | the requests of commands, which have no consumers |
 
 mod grant;
 mod order;
 mod pool;
 mod reclaim;
+mod remote;
 #[cfg(test)]
 mod tests;
 
@@ -25,6 +27,7 @@ pub use self::grant::{Grant, NoRoom, Purpose, check, grant, grant_blocking, prot
 pub use self::order::{Goal, Kind, Need, least_gain};
 pub use self::pool::frees_space_for;
 pub use self::reclaim::{Consumer, Item, Outcome, Registration, reclaim, register, survey};
+pub use self::remote::{defer_to, serve};
 use crate::files::block_size;
 
 /// By default, pods are evicted when less than this percentage of a disk is available.

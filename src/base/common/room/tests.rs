@@ -1,5 +1,8 @@
+use std::os::fd::AsRawFd;
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -180,4 +183,33 @@ async fn removals_run_in_order_and_end_with_a_pod() {
     let dir = tempfile::tempdir().unwrap();
     assert_eq!(reclaim(dir.path(), need, items.collect()).await, Outcome::PodStopped);
     assert_eq!(*removed.lock(), [2, 4, 1, 0]);
+}
+
+/// A file that would relieve any shortage of its folder.
+struct Cache(PathBuf);
+
+impl Consumer for Cache {
+    fn items(self: Arc<Self>, disk: PathBuf, _: Kind) -> BoxFuture<'static, Vec<Item<'static>>> {
+        let size = Amount::of_bytes(if self.0.parent() == Some(&disk) { u64::MAX } else { 0 });
+        let item = Item::new(Kind::PulledImage, size, async move { std::fs::remove_file(&self.0).unwrap() });
+        Box::pin(async { vec![item] })
+    }
+}
+
+#[tokio::test]
+async fn a_command_waits_until_the_instance_has_reclaimed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, socket) = (dir.path().canonicalize().unwrap().join("image"), dir.path().join("socket"));
+    std::fs::write(&file, "").unwrap();
+    let _cache = register(Arc::new(Cache(file.clone())));
+    let folder = std::fs::File::open(dir.path()).unwrap();
+    let link = PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd()));
+    let request =
+        reclaim::blocking(&socket, move |socket| remote::request(socket, &link, Amount::of_bytes(1 << 60)).ok());
+    tokio::select! {
+        biased;
+        ended = remote::serve_at(&socket) => panic!("{ended:?}"),
+        response = request => assert_eq!(response, Some(())),
+    }
+    assert!(!file.exists());
 }

@@ -25,6 +25,7 @@ use coracle_common::findings::{Finding, Findings};
 use coracle_common::room::{self, Amount, Goal, Kind, Need, Outcome};
 use coracle_kubelet::eviction::signals::{self, Shortage, Signal, Thresholds};
 use coracle_tasks::Task;
+use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::consumers::Layout;
@@ -46,8 +47,6 @@ pub struct Disk {
     thresholds: Thresholds,
     findings: Findings,
     is_server: bool,
-    /// What should be available, if the last poll has found less.
-    missed_margin: Option<Amount>,
     layout: Arc<Layout>,
     described: Option<Described>,
 }
@@ -57,38 +56,45 @@ impl Disk {
     pub fn new(data_dir: &Path, node: &NodeSettings, is_server: bool) -> Self {
         let (thresholds, findings) = (node.eviction.clone(), node.findings.clone());
         let layout = Arc::new(Layout::new(data_dir, Some(&node.agent_config(data_dir))));
-        Self {
-            data_dir: data_dir.to_owned(),
-            thresholds,
-            findings,
-            is_server,
-            layout,
-            missed_margin: None,
-            described: None,
-        }
+        Self { data_dir: data_dir.to_owned(), thresholds, findings, is_server, layout, described: None }
     }
 
     /// Keeps the reserve and the finding current until the handle is dropped. The caller holds the lock of the data directory.
     pub fn watch(self) -> AbortOnDropHandle<()> {
-        let task = Task::DiskReserve.owned().run(self, |mut disk| async move {
+        let task = Task::DiskReserve.owned().run(self, |disk| async move {
             tokio::time::sleep(START_DELAY).await;
-            let mut next_survey = Instant::now();
-            loop {
-                let polled = disk.clone();
-                disk = coracle_tasks::spawn_blocking(move || polled.poll()).await.unwrap_or(disk);
-                if let Some(wanted) = disk.missed_margin.filter(|_| Instant::now() >= next_survey) {
-                    let need = Need { wanted, reach: Kind::EXPENDABLE, goal: Goal::Relief };
-                    let items = room::survey(&disk.data_dir, need.reach).await;
-                    if room::reclaim(&disk.data_dir, need, items).await == Outcome::Exhausted {
-                        next_survey = Instant::now() + SURVEY_DELAY;
-                    }
+            let (condition, conditions) = watch::channel(None);
+            let commands = async {
+                if let Err(error) = room::serve(&disk.data_dir).await {
+                    tracing::info!(%error, "cannot make room for commands");
                 }
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
+            };
+            tokio::join!(disk.keep_margin(condition), disk.clone().keep_finding(conditions), commands);
         });
         AbortOnDropHandle::new(coracle_tasks::spawn(task))
     }
 
+    /// Never returns.
+    async fn keep_margin(&self, condition: watch::Sender<Option<Condition>>) {
+        let mut next_survey = Instant::now();
+        loop {
+            let disk = self.clone();
+            let polled = coracle_tasks::spawn_blocking(move || (disk.missed_margin(), disk.poll())).await;
+            let (missed, found) = polled.unwrap_or_default();
+            condition.send_replace(found);
+            if let Some(wanted) = missed.filter(|_| Instant::now() >= next_survey) {
+                let need = Need { wanted, reach: Kind::EXPENDABLE, goal: Goal::Relief };
+                let items = room::survey(&self.data_dir, need.reach).await;
+                if room::reclaim(&self.data_dir, need, items).await == Outcome::Exhausted {
+                    next_survey = Instant::now() + SURVEY_DELAY;
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// What should be available, if the disk has less.
+    ///
     /// The log requests no room, so what is expendable goes one default threshold before any pod would be refused. A server
     /// without an agent reclaims nothing else.
     fn missed_margin(&self) -> Option<Amount> {
@@ -105,8 +111,7 @@ impl Disk {
         space.lack(wanted).map(|_| wanted)
     }
 
-    fn poll(mut self) -> Self {
-        self.missed_margin = self.missed_margin();
+    fn poll(&self) -> Option<Condition> {
         let (fault, reserve) = (probe::fault(&self.data_dir, MIN_ROOM), self.reserve());
         match fault {
             None => reserve.fill(&self.thresholds),
@@ -118,8 +123,7 @@ impl Disk {
             }
         }
         let short = || self.shortages().first().map(|shortage| Condition::Short(shortage.signal));
-        self.report(fault.map(Condition::Unwritable).or_else(short));
-        self
+        fault.map(Condition::Unwritable).or_else(short)
     }
 
     fn reserve(&self) -> Reserve {

@@ -2,10 +2,12 @@
 //!
 //! It stops at the first of these steps that leaves room:
 //! 1. Delete the trash of pushed images, the logs of deleted pods, and then what exited containers and ended pods have left.
-//! 2. Evict the pods that hold significant ephemeral storage, one at a time.
-//! 3. Release one file of the reserve. If a pod takes that space, evict it. If nothing does, release half of the rest.
-//! 4. Purge deleted volumes, if that makes enough room.
-//! 5. Wait.
+//! 2. If a volume exceeds its claim, release one file of the reserve. If such a volume takes that space, stop its pod. If nothing
+//!    does, release half of the rest: no other pod pays for that volume while the reserve lets the node start and decide.
+//! 3. Evict the pods that hold significant ephemeral storage, one at a time.
+//! 4. Release the reserve as in step 2, but evict any pod that takes the space.
+//! 5. Purge deleted volumes, if that makes enough room.
+//! 6. Wait.
 //!
 //! Only the store knows which images are needed, so no other file of an image goes.
 
@@ -18,11 +20,12 @@ use coracle_common::findings::{Code, Finding};
 use coracle_common::instance::Instance;
 use coracle_common::room::{self, Amount, Goal, Kind, Need};
 use coracle_kubelet::eviction::benefit::least_gain;
-use coracle_kubelet::eviction::pod_files::PodFiles;
+use coracle_kubelet::eviction::pod_files::{Footprints, PodFiles};
 use coracle_kubelet::eviction::signals::{Resource, Shortage};
 use coracle_runtime::{FilesystemUsage, stats};
 use coracle_volumes::deleted::DeletedVolumes;
 use nix::errno::Errno;
+use tokio::sync::watch;
 
 use super::probe::{self, Fault, MIN_ROOM};
 use super::{Condition, Disk};
@@ -55,8 +58,10 @@ impl Disk {
         }
         if DataDirLock::holder(&self.data_dir).is_none() {
             let (_report, disk) = (self.findings.keep_report(&self.data_dir, false), self.clone());
+            let (condition, conditions) = watch::channel(None);
+            let recovery = coracle_tasks::spawn_blocking(move || disk.recover(wanted, has_failed, &condition));
             // After a panic the start reports the state of the disk.
-            let _ = coracle_tasks::spawn_blocking(move || disk.recover(wanted, has_failed)).await;
+            let _ = tokio::join!(recovery, self.clone().keep_finding(conditions));
         }
     }
 
@@ -105,7 +110,7 @@ impl Disk {
         (usage.used_bytes + WORKING_ROOM).min(MAX_ROOM)
     }
 
-    fn recover(mut self, wanted: u64, has_failed: bool) {
+    fn recover(&self, wanted: u64, has_failed: bool, condition: &watch::Sender<Option<Condition>>) {
         let (mut lock, mut delay) = (None, RETRY_DELAY.0);
         while let Some(fault) = probe::fault(&self.data_dir, wanted) {
             // The lock needs a write, which may fail.
@@ -113,7 +118,7 @@ impl Disk {
             if lock.is_none() && DataDirLock::holder(&self.data_dir).is_some() {
                 break;
             }
-            self.report(Some(Condition::Unwritable(fault)));
+            condition.send_replace(Some(Condition::Unwritable(fault)));
             if fault != Fault::ReadOnly && self.step(fault, wanted) {
                 continue;
             }
@@ -126,7 +131,7 @@ impl Disk {
             }
             delay = (delay * 2).min(RETRY_DELAY.1);
         }
-        self.report(None);
+        condition.send_replace(None);
     }
 
     /// Returns whether a start is worth trying. `wanted` is an estimate, so after a pause the minimum will do.
@@ -157,10 +162,15 @@ impl Disk {
         // Without a threshold in --eviction-hard, no pod is evicted.
         let resource = if fault == Fault::NoInodes { Resource::Inodes } else { Resource::Disk };
         let shortage = self.shortages().into_iter().find(|shortage| shortage.signal.resource() == resource);
+        let release = |measure: &dyn Fn() -> Footprints| self.release(&pods, measure, shortage, fault, wanted);
+        let oversized = || pods.oversized(resource);
+        if (pods.has_stopped_writer() || !oversized().is_empty()) && release(&oversized) {
+            return true;
+        }
         // Without a reserve, any room for the store is worth a pod.
         let is_last_resort = self.is_server && self.reserve().parts() == 0;
         let evict = |shortage| pods.evict_first(&shortage, if is_last_resort { 0 } else { least_gain(&shortage) });
-        shortage.is_some_and(evict) || self.release(&pods, shortage, fault, wanted) || self.purge_deleted(fault, wanted)
+        shortage.is_some_and(evict) || release(&|| pods.footprints()) || self.purge_deleted(fault, wanted)
     }
 
     /// Returns whether that has made room.
@@ -183,15 +193,23 @@ impl Disk {
         probe::fault(&self.data_dir, wanted.bytes).is_none()
     }
 
-    fn release(&self, pods: &PodFiles, shortage: Option<Shortage>, fault: Fault, wanted: u64) -> bool {
+    /// `measure` covers the pods that may be stopped. Returns whether one was, or whether there is room.
+    fn release(
+        &self,
+        pods: &PodFiles,
+        measure: &dyn Fn() -> Footprints,
+        shortage: Option<Shortage>,
+        fault: Fault,
+        wanted: u64,
+    ) -> bool {
         let reserve = self.reserve();
         let Some(mut left) = reserve.parts().checked_sub(1) else { return false };
-        let (before, size) = (pods.footprints(), reserve.part_size());
+        let (before, size) = (measure(), reserve.part_size());
         reserve.shrink_to(left);
         sleep(SETTLE_TIME);
         if !probe::fits(&self.data_dir, size / 2) {
             let least = if fault == Fault::NoInodes { 1 } else { size / 4 };
-            return shortage.is_some_and(|shortage| pods.evict_growing(&before, least, &shortage));
+            return shortage.is_some_and(|shortage| pods.evict_growing(&before, &measure(), least, &shortage));
         }
         loop {
             left /= 2;

@@ -45,7 +45,7 @@ impl Reserve {
 
     /// Bytes of one file.
     pub fn part_size(&self) -> u64 {
-        let (size, _) = coracle_images::collect::disk(&self.data_dir);
+        let size = coracle_common::room::measure(&self.data_dir).unwrap_or_default().capacity.bytes;
         let is_memory = statfs(&self.data_dir).is_ok_and(|disk| disk.filesystem_type() == TMPFS_MAGIC);
         (size / DISK_FRACTION).min(if self.is_server && !is_memory { SERVER_MAX } else { SMALL_MAX }) / PARTS
     }

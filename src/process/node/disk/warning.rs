@@ -8,6 +8,7 @@ use coracle_common::findings::{Code, Finding, Severity};
 use coracle_common::room::{self, Amount, Space};
 use coracle_kubelet::eviction::signals::{Signal, Thresholds};
 use coracle_volumes::sizes::{Sizes, Storage};
+use tokio::sync::watch;
 
 use super::Disk;
 use super::consumers::{Layout, mebibytes};
@@ -47,8 +48,21 @@ pub(super) struct Described {
 }
 
 impl Disk {
-    /// Publishes the condition of the disk. Without one, it may still be low.
-    pub(super) fn report(&mut self, condition: Option<Condition>) {
+    /// Publishes the latest condition until its sender is dropped. A description walks folders, so whoever makes room never waits
+    /// for it.
+    pub(super) async fn keep_finding(mut self, mut conditions: watch::Receiver<Option<Condition>>) {
+        while conditions.changed().await.is_ok() {
+            let (mut disk, condition) = (self.clone(), *conditions.borrow_and_update());
+            let described = coracle_tasks::spawn_blocking(move || {
+                disk.report(condition);
+                disk.described
+            });
+            self.described = described.await.unwrap_or(self.described);
+        }
+    }
+
+    /// Without a condition, the disk may still be low.
+    fn report(&mut self, condition: Option<Condition>) {
         let own = room::measure(&self.data_dir).unwrap_or_default();
         let storage = Sizes::global().storage().filter(|storage| is_separate(storage, &self.data_dir));
         let is_low = |disk: &Space, is_storage| {
