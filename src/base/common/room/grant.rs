@@ -12,7 +12,8 @@ use super::order::{Goal, Kind, Need};
 use super::reclaim::{self, reclaim, survey};
 use super::{Amount, Space, measure, remote};
 
-/// Bytes that are left to the store on a disk that is below the eviction threshold already.
+/// A disk that is below the eviction threshold already keeps this fraction of it for the store, and at most so many bytes.
+const LAST_DIVISOR: u64 = 8;
 const LAST_SPACE: u64 = 64 << 20;
 /// How long a thread waits for the consumers.
 pub(super) const RECLAIM_TIMEOUT: Duration = Duration::from_secs(60);
@@ -159,7 +160,9 @@ impl Purpose {
         let default = space.default_threshold();
         let threshold = if space.available.bytes >= protected { default.bytes.max(protected) } else { default.bytes };
         match self {
-            Self::File if space.available.bytes < default.bytes => Amount::of_bytes(default.bytes.min(LAST_SPACE)),
+            Self::File if space.available.bytes < default.bytes => {
+                Amount::of_bytes((default.bytes / LAST_DIVISOR).min(LAST_SPACE))
+            }
             Self::File => Amount::of_bytes(default.bytes),
             Self::Image => Amount { bytes: threshold, ..default },
             Self::Push => Amount::of_bytes(threshold.max(2 * default.bytes)),

@@ -149,7 +149,7 @@ fn each_purpose_leaves_its_floor() {
     };
     assert_eq!(kept(Purpose::File, 3 << 30, 1 << 40, 0), EVICTION_MAX);
     assert_eq!(kept(Purpose::File, 1 << 30, 1 << 40, 0), 64 * MIB);
-    assert_eq!(kept(Purpose::File, MIB, 100 * MIB, 0), 5 * MIB);
+    assert_eq!(kept(Purpose::File, MIB, 100 * MIB, 0), 5 * MIB / 8);
     assert_eq!(kept(Purpose::Push, 3000, 10_000, 0), 1000);
     assert_eq!(kept(Purpose::Push, 3000, 10_000, 2000), 2000);
     assert_eq!(kept(Purpose::Image, 3000, 10_000, 4000), 500);
