@@ -30,11 +30,9 @@ network_works() {
 			\$w \$dns; \$w $WWW/coracle-linux-amd64.sha256; /busybox nc -w 9 \$KUBERNETES_SERVICE_HOST 443 </dev/null" &&
 		vm host curl -sf --max-time 20 "http://$(address 1):30080/"
 }
-# An emulated disk is slow, and the machine has no name server.
 status_is_clean() {
-	# A failure without a recognized problem line must not count as clean.
-	on 1 'coracle status' >"$dir/status" || grep -q '^Problem' "$dir/status" || return
-	grep -q '^Server' "$dir/status" && ! grep '^Problem' "$dir/status" | grep -v 'durable write'
+	on 1 'coracle status' >"$dir/status" || { cat "$dir/status"; return 1; }
+	grep -q '^Server' "$dir/status"
 }
 docker_works() {
 	on 1 "docker image inspect busybox >/dev/null 2>&1 || tar -C /usr/bin -c busybox 2>/dev/null | docker import - busybox

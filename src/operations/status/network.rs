@@ -11,6 +11,7 @@ use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_common::overlay::probes::{Failure, Target};
 use coracle_common::routes;
 use coracle_common::status::members::MemberHealth;
+use coracle_diagnosis::Unchecked;
 use coracle_storage::objects::Objects;
 use rand::seq::SliceRandom;
 use serde::Deserialize;
@@ -48,7 +49,14 @@ struct Results {
 struct NodeResult {
     at: Instant,
     has_responded: bool,
+    is_late: bool,
     findings: Vec<Finding>,
+}
+
+impl NodeResult {
+    fn has_failed(&self) -> bool {
+        self.findings.iter().any(Finding::is_problem)
+    }
 }
 
 /// The state of the data path.
@@ -58,8 +66,8 @@ pub struct Network {
     pub findings: Vec<Finding>,
     /// The nodes without a result.
     pub unprobed: Vec<Reference>,
-    /// Some nodes are left out, because their links are too slow for the probes.
-    pub has_distant_nodes: bool,
+    /// The nodes that were too slow for the probes, which shows no fault of their network.
+    pub unchecked: Vec<Unchecked>,
     /// This machine's firewall, if it shuts out machines that are missing.
     pub firewall: Option<Finding>,
 }
@@ -106,13 +114,20 @@ impl Results {
         self.started = Some(now);
         available.shuffle(&mut rand::rng());
         available.order_by_key(|name| self.by_node.get(*name).map(|last| last.at));
-        let has_failed =
-            |name: &&str| self.by_node.get(*name).is_some_and(|last| last.findings.iter().any(Finding::is_problem));
+        let has_failed = |name: &&str| self.by_node.get(*name).is_some_and(NodeResult::has_failed);
         // Half at most, or the others would never get their turn.
         let failed: Vec<&str> = available.iter().copied().filter(has_failed).take(NODES_MAX / 2).collect();
         available.order_by_key(|name| (*name != own, !failed.contains(name)));
         available.truncate(NODES_MAX);
         available
+    }
+
+    /// A new failure is not reused, because one bad moment would then last long enough for an alert.
+    fn record(&mut self, node: &str, result: NodeResult) {
+        if result.has_failed() && !self.by_node.get(node).is_some_and(NodeResult::has_failed) {
+            self.started = None;
+        }
+        self.by_node.insert(node.to_owned(), result);
     }
 }
 
@@ -126,15 +141,23 @@ pub async fn check(server: &Server, members: &[MemberHealth], probes: Probes) ->
     let available = ready.iter().copied().filter(|name| server.links.get(name).is_some()).collect();
     let probing = server.probes.0.lock().begin(available, own, probes, Instant::now());
     let fresh = futures::future::join_all(probing.iter().map(|name| probe(server, name, &ready))).await;
-    let mut network = Network { has_distant_nodes: ready.len() < count, ..Network::default() };
+    let mut network = Network::default();
+    if ready.len() < count {
+        let reason = "their links are too slow for the probes";
+        network.unchecked.push(Unchecked::new("the pod network of distant nodes", reason));
+    }
     {
         let mut results = server.probes.0.lock();
-        results.by_node.extend(probing.iter().map(|name| (*name).to_owned()).zip(fresh));
+        probing.iter().zip(fresh).for_each(|(name, result)| results.record(name, result));
         for name in nodes.iter().map(|node| node.name.as_str()) {
             let result = results.by_node.get(name).filter(|_| probes == Probes::Reused || probing.contains(&name));
             network.findings.extend(result.into_iter().flat_map(|result| result.findings.clone()));
             if result.is_none_or(|result| !result.has_responded) {
                 network.unprobed.push(Reference::node(name));
+            }
+            if result.is_some_and(|result| result.is_late) {
+                let subject = format!("the pod network of node {name}");
+                network.unchecked.push(Unchecked::new(&subject, "the result of the probes did not arrive in time"));
             }
         }
     }
@@ -182,6 +205,7 @@ pub async fn has_ready_node(objects: Objects) -> bool {
 async fn probe(server: &Server, name: &str, ready: &BTreeSet<&str>) -> NodeResult {
     let response = PROBES.send(server.links.to(name)).await;
     let has_responded = response.is_ok();
+    let is_late = matches!(response, Err(CallError::Timeout(_)));
     let attributed = |mut failure: Failure| {
         // Another machine's text must not pass for this server's.
         if name != server.name.as_str() {
@@ -192,15 +216,15 @@ async fn probe(server: &Server, name: &str, ready: &BTreeSet<&str>) -> NodeResul
     };
     let findings = match response {
         Ok(failures) => shown(failures, ready).map(attributed).collect(),
-        // The node has just lost its link, which is no fault of the pod network.
-        Err(CallError::NotConnected | CallError::Transport(_)) => Vec::new(),
+        // The node is busy or has just lost its link, which is no fault of the pod network.
+        Err(CallError::Timeout(_) | CallError::NotConnected | CallError::Transport(_)) => Vec::new(),
         Err(error) => {
             let what = format!("node {name} did not report on its network: {}", error.brief());
             let finding = Finding::coded(Code::NetworkUnchecked, what, "run `coracle status` on that node");
             vec![finding.about(Reference::node(name))]
         }
     };
-    NodeResult { at: Instant::now(), has_responded, findings }
+    NodeResult { at: Instant::now(), has_responded, is_late, findings }
 }
 
 /// Names the first of the `missing` machines whose connections this machine's rules drop.
@@ -240,17 +264,31 @@ mod tests {
     }
 
     #[test]
+    fn a_failure_is_reused_only_after_the_next_probes_have_confirmed_it() {
+        let (mut results, at) = (Results::default(), Instant::now());
+        let mut is_probed = || {
+            let probing = results.begin(vec!["n1"], "n1", Probes::Reused, at);
+            for node in &probing {
+                let findings = vec![Finding::new("", "")];
+                results.record(node, NodeResult { at, has_responded: true, is_late: false, findings });
+            }
+            !probing.is_empty()
+        };
+        assert_eq!([is_probed(), is_probed(), is_probed()], [true, true, false]);
+    }
+
+    #[test]
     fn repeated_checks_reuse_probes_and_return_to_the_nodes_that_have_failed() {
         let names: Vec<String> = (0..100).map(|n| format!("n{n}")).collect();
         let (mut results, at) = (Results::default(), Instant::now());
-        let failed = NodeResult { at, has_responded: true, findings: vec![Finding::new("", "")] };
+        let failed = NodeResult { at, has_responded: true, is_late: false, findings: vec![Finding::new("", "")] };
         results.by_node.insert("n50".to_owned(), failed);
         let mut begin = |probes, now| results.begin(names.iter().map(String::as_str).collect(), "n7", probes, now);
         assert_eq!(begin(Probes::Reused, at)[..2], ["n7", "n50"]);
         assert_eq!(begin(Probes::Reused, at + REUSE_TIME / 2).len(), 0);
         assert_eq!(begin(Probes::Reused, at + REUSE_TIME).len(), NODES_MAX);
         assert_eq!(begin(Probes::Fresh, at + REUSE_TIME).len(), NODES_MAX);
-        let failed = || NodeResult { at, has_responded: true, findings: vec![Finding::new("", "")] };
+        let failed = || NodeResult { at, has_responded: true, is_late: false, findings: vec![Finding::new("", "")] };
         results.by_node.extend(names[..99].iter().map(|name| (name.clone(), failed())));
         assert!(results.begin(names.iter().map(String::as_str).collect(), "n7", Probes::Fresh, at).contains(&"n99"));
     }

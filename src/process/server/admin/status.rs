@@ -4,8 +4,8 @@ use coracle_apimachinery::clock;
 use coracle_common::findings::Finding;
 use coracle_common::query::Query;
 use coracle_common::status::disk::Disk;
+use coracle_diagnosis::Totals;
 use coracle_diagnosis::status::{OVERVIEW, StatusView};
-use coracle_diagnosis::{Totals, Unchecked};
 use coracle_status::checks::shortened;
 use coracle_status::checks::{Checks, on_node};
 use coracle_status::disk::{measure_disk, of_sync};
@@ -51,10 +51,7 @@ pub async fn collect(admin: &Admin, query: &Query) -> StatusView {
     let probed = of_sync(&disk).into_iter().chain(unapplied).map(|one| on_node(one, &settings.node.name));
 
     let mut report = objects.shortened();
-    if network.has_distant_nodes {
-        let reason = "their links are too slow for the probes".to_owned();
-        report.unchecked.push(Unchecked::new("the pod network of distant nodes", reason));
-    }
+    report.unchecked.extend(network.unchecked);
     let is_about_node = |one: &Finding| one.object.as_ref().is_some_and(|object| object.kind == "Node");
     let (nodes, applications): (Vec<_>, Vec<_>) = report.findings.into_iter().partition(is_about_node);
     let mut all: Vec<Finding> = servers.into_iter().map(shortened).collect();
