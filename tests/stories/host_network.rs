@@ -1,6 +1,5 @@
 //! Machines with networks and firewalls of their own: the start is refused, or `coracle status` names the cause.
 
-use crate::assert_eventually;
 use crate::harness::{Host, Server, binary, run};
 
 #[test]
@@ -45,18 +44,13 @@ fn a_router_passes_only_private_clients_to_a_cluster_ip_even_while_the_server_is
 fn status_sends_probes_and_prints_the_rules_that_a_firewall_needs() {
     let server = Server::start(&[]);
     let nft = |script: &str| run(server.host.command("nft").arg(script));
-    let status = |wanted: &str| {
-        let text = server.coracle(&["status"]);
-        if text.contains(wanted) { Ok(text) } else { Err(text) }
-    };
     nft("add table inet own; add chain inet own input { type filter hook input priority 0; policy drop; }; \
          add rule inet own input iifname lo accept");
-    let text = assert_eventually!(60, "the probes fail", status("cannot reach the cluster's DNS"));
+    let text = server.wait_until_status("the probes fail", |text| text.contains("cannot reach the cluster's DNS"));
     let rule = "insert rule inet own input ip saddr 10.42.0.0/16 accept";
     assert!(text.contains("cannot reach the Service kubernetes") && text.contains(&format!("`nft {rule}`")), "{text}");
     nft(rule);
-    let text = server.coracle(&["status"]);
-    assert!(!text.contains("cannot reach"), "{text}");
+    server.wait_until_status("the probes pass", |text| is_probed_without(text, "cannot reach"));
 }
 
 #[test]
@@ -68,30 +62,30 @@ fn status_reports_a_firewall_that_closes_the_ports_of_routes() {
     let text = server.coracle(&["status"]);
     assert!(!text.contains("firewall"), "without routes: {text}");
     server.apply(crate::ingress::SHOP);
-    let text = assert_eventually!(90, "the firewall is named", {
-        let text = server.coracle(&["status"]);
-        if text.contains("drops connections to the ingress on 80/tcp") { Ok(text) } else { Err(text) }
-    });
+    let text = server
+        .wait_until_status("the firewall is named", |text| text.contains("drops connections to the ingress on 80/tcp"));
     let rule = "insert rule inet own input tcp dport 80 accept";
     let has = |text: &str, label: &str, ports: &str| {
         text.lines().any(|line| line.starts_with(label) && line.ends_with(&format!("the ingress on {ports}")))
     };
     assert!(text.contains(rule) && has(&text, "Advice", "80/tcp"), "{text}");
     nft("add rule inet own input tcp dport 443 drop");
-    let text = server.coracle(&["status"]);
-    assert!(has(&text, "Problem", "80/tcp and 443/tcp"), "{text}");
+    let text = server.wait_until_status("both ports are closed", |text| has(text, "Problem", "80/tcp and 443/tcp"));
     assert!(text.contains("node-restriction.kubernetes.io/ingress=true"), "{text}");
     nft(rule);
     nft("insert rule inet own input tcp dport 443 accept");
-    let text = server.coracle(&["status"]);
-    assert!(!text.contains("firewall"), "{text}");
+    server.wait_until_status("both ports are open", |text| is_probed_without(text, "firewall"));
+}
+
+/// The absence of a finding proves nothing if the probes have no result.
+fn is_probed_without(status: &str, finding: &str) -> bool {
+    !status.contains("the pod network of") && !status.contains(finding)
 }
 
 #[test]
 fn a_server_that_listens_on_loopback_reaches_itself() {
     let server = Server::start(&["--bind-address=127.0.0.1", "--disable-agent"]);
-    assert_eventually!(60, "nothing is wrong", {
-        let text = server.coracle(&["status"]);
-        if text.contains("Nothing is wrong") && !text.contains("unreachable") { Ok(()) } else { Err(text) }
+    server.wait_until_status("nothing is wrong", |text| {
+        text.contains("Nothing is wrong") && !text.contains("unreachable")
     });
 }

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use crate::assert_eventually;
-use crate::harness::{Network, Server, binary, container_of, output, run};
+use crate::harness::{Network, Server, container_of, output, run};
 use crate::web;
 
 #[test]
@@ -65,10 +65,9 @@ fn pods_reach_the_api_after_the_machine_got_another_address() {
     // The certificate is checked.
     let url = format!("--server=https://{new}:6443");
     assert_eventually!(60, "the certificate has it", server.kubectl_try(&[&url, "get", "--raw", "/readyz"]));
-    let output = server.host.command(binary()).arg("status").arg("--data-dir").arg(server.data_dir()).output().unwrap();
-    let status = String::from_utf8_lossy(&output.stdout);
-    assert!(status.contains(&format!("https://{new}:6443")) && !status.contains(&old), "{status}");
-    assert!(!status.contains("reach"), "{status}");
+    server.wait_until_status("only the new address is shown, and reached", |status| {
+        status.contains(&format!("https://{new}:6443")) && !status.contains(&old) && !status.contains("reach")
+    });
 }
 
 #[test]

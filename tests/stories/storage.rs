@@ -99,8 +99,7 @@ fn a_database_keeps_its_data_until_its_claim_is_deleted() {
     let away = server.data_dir().join("away");
     std::fs::rename(&folder, &away).unwrap();
     shows(false, None);
-    let status = server.coracle(&["status"]);
-    assert!(status.contains("pvc default/data-db-0 has no data"), "{status}");
+    server.wait_for_status("pvc default/data-db-0 has no data");
     std::fs::rename(&away, &folder).unwrap();
 
     server.kubectl(&["delete", "pvc", "data-db-0"]);

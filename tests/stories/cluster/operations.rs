@@ -5,7 +5,6 @@ use std::path::Path;
 use super::agents::node_is;
 use super::hosts::{Cluster, Role, moved};
 use crate::assert_eventually;
-use crate::harness::binary;
 
 const NO_AGENT: &str = "--disable-agent";
 
@@ -116,13 +115,7 @@ fn a_revoked_node_stays_out_across_a_restore_and_its_name_can_be_used_again() {
     assert!(printed.contains("coracle token rotate"), "{printed}");
     assert_eq!([by_certificate(&cluster, &stolen), by_token(&cluster)], ["401", "401"]);
     assert_eq!(cluster.get(0, "/api/v1/nodes/a1").unwrap().0, 404);
-    let status = cluster.hosts[agent]
-        .command(binary())
-        .args(["status", "--data-dir"])
-        .arg(cluster.hosts[agent].data_dir())
-        .output();
-    let status = String::from_utf8(status.unwrap().stdout).unwrap();
-    assert!(status.contains("the node was revoked"), "{status}");
+    cluster.hosts[agent].wait_for_status("the node was revoked");
     for mut watch in watches {
         assert_eventually!(60, "the watch ends", watch.try_wait().unwrap().ok_or_else(|| "open".to_owned()));
     }

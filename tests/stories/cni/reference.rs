@@ -73,8 +73,9 @@ fn a_configuration_takes_running_pods_over_and_services_policies_and_ingress_go_
         let mut curl = server.host.outside("curl");
         crate::ingress::output(curl.args(["-sSf", "--noproxy", "*", "-H", &format!("Host: {HOST}"), address]))
     });
-    let status = server.coracle(&["status"]);
-    assert!(!status.contains("overlaps") && !status.contains("cannot") && !status.contains("CNI"), "{status}");
+    server.wait_until_status("the network has no finding", |status| {
+        ["overlaps", "cannot", "CNI", "the pod network of"].iter().all(|word| !status.contains(word))
+    });
 
     fetch_in_pod(&early, &web_url).unwrap();
     server.apply(POLICY);

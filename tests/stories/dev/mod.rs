@@ -8,6 +8,7 @@ mod online;
 mod rounds;
 
 use self::machine::{Machine, assert_same};
+use crate::assert_eventually;
 use crate::harness::Host;
 
 /// A web server with a volume of its own and one of the node, behind an Ingress.
@@ -57,8 +58,10 @@ fn an_offline_cluster_serves_an_application_and_changes_nothing_of_its_machine()
     machine.run(APPLICATION);
     assert!(machine.eventually(FETCH).starts_with("Hello from web-"));
     assert_eq!(machine.run("stat -c '%u %a' home/.kube/config"), "4321 600");
-    let status = machine.run("coracle dev exec dev-server-1 -- coracle status");
-    assert!(status.starts_with("Nothing is wrong."), "{status}");
+    let status = assert_eventually!(120, "nothing is wrong", {
+        let status = machine.try_run("coracle dev exec dev-server-1 -- coracle status")?;
+        if status.starts_with("Nothing is wrong.") { Ok(status) } else { Err(status) }
+    });
     assert!(!status.contains("backup"), "the volume of a throw-away cluster needs none: {status}");
     assert_eq!(machine.run("coracle dev exec server-1 sh -c 'exit 7' || echo $?"), "7");
     assert_eq!(machine.run("coracle dev exec server-1 cat /mnt/shared/file"), "from the host");

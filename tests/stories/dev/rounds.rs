@@ -88,6 +88,5 @@ fn rounds_of_up_and_down_leave_no_trace_and_cost_a_real_cluster_no_request() {
         assert!(succeeded > 0, "{name} had no load");
     }
     assert_eq!(real.kubectl(&["get", "pods", "-o", PODS]), pods);
-    let status = real.coracle(&["status"]);
-    assert!(status.starts_with("Nothing is wrong."), "{status}");
+    real.wait_until_status("nothing is wrong", |status| status.starts_with("Nothing is wrong."));
 }

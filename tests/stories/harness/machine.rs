@@ -119,11 +119,21 @@ impl Machine {
         shows(text, || Ok(self.status()));
     }
 
+    /// Waits until all that `coracle status` prints satisfies a condition, and returns it.
+    pub fn wait_until_status(&self, what: &str, holds: impl Fn(&str) -> bool) -> String {
+        assert_eventually!(120, what, {
+            let status = self.status();
+            if holds(&status) { Ok(status) } else { Err(status) }
+        })
+    }
+
     pub fn kubectl_command(&self, args: &[&str]) -> Command {
         let mut command = self.command("kubectl");
         command.arg("--kubeconfig").arg(self.kubeconfig()).args(args).env("KUBECACHEDIR", self.dir.join("cache"));
         // Garbage collection and idle threads take a third of the CPU time of a short call.
         command.env("GOGC", "800").env("GOMAXPROCS", "1");
+        // Parsing the English catalogue of messages takes a quarter of the rest. The French one has only seven titles of help.
+        command.env("LC_MESSAGES", "fr_FR.UTF-8");
         command
     }
 

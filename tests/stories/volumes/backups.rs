@@ -73,7 +73,11 @@ fn a_busy_application_is_backed_up_whole_and_restored_in_every_way() {
     assert!(files.join("newer").exists());
     site.refuses("release files", ".replaced-");
     site.volume("release files --yes");
-    assert_eq!((site.hidden(".replaced-"), site.findings()), (Vec::new(), Vec::new()));
+    assert_eq!(site.hidden(".replaced-").len(), 0);
+    assert_eventually!(60, "the findings end", {
+        let findings = site.findings();
+        if findings.is_empty() { Ok(()) } else { Err(format!("{findings:?}")) }
+    });
     site.await_tidy();
 }
 

@@ -88,9 +88,12 @@ fn the_folders_of_a_host_are_backed_up_on_request_and_return_only_to_their_disks
     site.await_text("has no disk mounted at");
     assert_eq!(fs::read_dir(&ssd).unwrap().count(), 0);
     let _disk = Disk::new(dir.clone(), &image, &ssd, 1 << 30);
-    assert_eventually!(240, "the disk is filled", fs::read(ssd.join("note")).map_err(|_| site.volume("ls")));
-    assert_eq!([note(&ssd), note(&media)], ["saved", "newer"]);
+    assert_eventually!(240, "the disk is filled", {
+        let found = fs::read_to_string(ssd.join("note"));
+        if found.is_ok_and(|text| text == "saved") { Ok(()) } else { Err(site.volume("ls")) }
+    });
     site.await_text("default/media was not restored");
+    assert_eq!(note(&media), "newer");
     site.volume("dismiss media");
     assert_eventually!(
         120,
@@ -128,6 +131,9 @@ fn claims_that_are_newer_than_the_snapshot_are_listed_until_they_return_or_are_d
     site.refuses("dismiss trial", "has no unclaimed backup");
     site.await_pod("app", None);
     assert_eq!([note(&site.folder("invoices")), note(&site.folder("pages"))], ["invoices", "wiki/pages"]);
-    assert_eq!(listed(), Vec::<Value>::new());
+    assert_eventually!(60, "no backup is left unclaimed", {
+        let left = listed();
+        if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
+    });
     assert_eq!(fs::read_dir(site.claim("trial", "s1")).unwrap().count(), 0);
 }
