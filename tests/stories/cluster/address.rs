@@ -82,14 +82,16 @@ fn one_and_then_all_servers_change_their_address() {
     cluster.readdress(1, moved(1));
     cluster.start(1);
     load.servers_are_at(cluster.servers().into_iter().map(|s| cluster.hosts[s].api()).collect());
-    cluster.wait_ready(1);
-    addresses_are_known(&cluster);
+    load.wait_ready(&mut cluster, &[1]);
+    load.paced(|| addresses_are_known(&cluster));
     load.wait_for_writes(20, 120);
 
-    for server in cluster.servers() {
-        cluster.hosts[server].stop();
-        cluster.readdress(server, moved(10 + server));
-    }
+    load.paced(|| {
+        for server in cluster.servers() {
+            cluster.hosts[server].stop();
+            cluster.readdress(server, moved(10 + server));
+        }
+    });
     load.servers_are_at(cluster.servers().into_iter().map(|s| cluster.hosts[s].api()).collect());
     // Nobody is where the others know it: one of them is named, as at the first join.
     let token = cluster.token("token");
@@ -102,10 +104,8 @@ fn one_and_then_all_servers_change_their_address() {
         ]);
         cluster.start(server);
     }
-    for server in cluster.servers() {
-        cluster.wait_ready(server);
-    }
-    addresses_are_known(&cluster);
+    load.wait_ready(&mut cluster, &[0, 1, 2]);
+    load.paced(|| addresses_are_known(&cluster));
     load.wait_for_writes(20, 120);
     load.finish(&cluster);
 }

@@ -12,8 +12,8 @@ use crate::peak_memory::PeakMemory;
 
 const SERVER: usize = 0;
 const MEMORY_MAX_MIB: usize = 300;
-/// Inputs of each kind that are sent at once.
-const COPIES: usize = 20;
+/// Inputs of each kind that are sent at once. Three that each took a whole budget would exceed [`MEMORY_MAX_MIB`].
+const COPIES: usize = 6;
 const REFUSAL: &str = "processing it needs more than";
 
 /// Tasks without units. Any other task must run its work on objects in `Work::attempt`.

@@ -33,9 +33,7 @@ fn a_disk_may_stall_for_ten_seconds() {
         load.wait_for_writes(10, 120);
         load.linger(Duration::from_secs(10));
         disks[server].go_on();
-        for host in cluster.servers() {
-            cluster.wait_ready(host);
-        }
+        load.wait_ready(&mut cluster, &[0, 1, 2]);
     }
     load.wait_for_writes(50, 120);
     load.finish(&cluster);
@@ -70,9 +68,7 @@ fn power_cuts_of_one_and_of_all_lose_nothing() {
             cluster.reboot(victim);
             cluster.start(victim);
         }
-        for server in cluster.servers() {
-            cluster.wait_ready(server);
-        }
+        load.wait_ready(&mut cluster, &[0, 1, 2]);
     }
     load.wait_for_writes(50, 120);
     load.finish(&cluster);

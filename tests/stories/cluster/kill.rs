@@ -24,7 +24,7 @@ fn random_kills(servers: usize, rounds: u32) {
         cluster.hosts[victim].kill9();
         pause(0..1500);
         cluster.start(victim);
-        cluster.wait_ready(victim);
+        load.wait_ready(&mut cluster, &[victim]);
         if round % 10 == 9 {
             println!("{} kills, {} writes acknowledged", round + 1, load.accepted());
         }
@@ -62,8 +62,7 @@ fn the_leader_may_die_in_the_middle_of_a_membership_change() {
         cluster.hosts[leader].kill9();
         load.wait_for_writes(20, 120);
         cluster.start(leader);
-        cluster.wait_ready(leader);
-        cluster.wait_ready(newcomer);
+        load.wait_ready(&mut cluster, &[leader, newcomer]);
 
         let leader = cluster.wait_leader();
         let name = cluster.hosts[newcomer].name.clone();
@@ -85,7 +84,7 @@ fn the_leader_may_die_in_the_middle_of_a_membership_change() {
         cluster.hosts[newcomer].role = Role::Client;
         // The newcomer may have led: then it is gone for good.
         if leader != newcomer {
-            cluster.wait_ready(leader);
+            load.wait_ready(&mut cluster, &[leader]);
         }
         assert_eventually!(60, "the member is gone", {
             let members = cluster.members(asked)?;

@@ -17,7 +17,7 @@ use crate::assert_eventually;
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 /// Keys that all clients fight for.
 const KEYS: u64 = 5;
-/// The pause of a client before each call in [`Load::linger`].
+/// The pause of a client before each call in [`Load::paced`].
 const PACE: Duration = Duration::from_millis(50);
 
 /// What clients share.
@@ -96,11 +96,22 @@ impl Load {
         });
     }
 
-    /// Lets a fault last. The clients continue at a pace that leaves the processors to others.
-    pub fn linger(&self, duration: Duration) {
+    /// The clients continue meanwhile at a pace that leaves the processors to others. A fault that must meet writes in
+    /// flight belongs outside.
+    pub fn paced(&self, wait: impl FnOnce()) {
         self.shared.is_paced.store(true, Ordering::Relaxed);
-        std::thread::sleep(duration);
+        wait();
         self.shared.is_paced.store(false, Ordering::Relaxed);
+    }
+
+    /// Lets a fault last.
+    pub fn linger(&self, duration: Duration) {
+        self.paced(|| std::thread::sleep(duration));
+    }
+
+    /// Waits until these servers are ready.
+    pub fn wait_ready(&self, cluster: &mut Cluster, servers: &[usize]) {
+        self.paced(|| servers.iter().for_each(|server| cluster.wait_ready(*server)));
     }
 
     /// Ends the clients, then checks that every server has every acknowledged write and that the history is linearizable.

@@ -29,9 +29,7 @@ fn isolate(cluster: &Cluster, server: usize) {
 fn end(mut cluster: Cluster, load: Load) {
     cluster.switch.heal();
     load.wait_for_writes(50, 120);
-    for server in cluster.servers() {
-        cluster.wait_ready(server);
-    }
+    load.wait_ready(&mut cluster, &[0, 1, 2]);
     load.finish(&cluster);
 }
 

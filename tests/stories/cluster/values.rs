@@ -5,6 +5,7 @@ use std::io::Read;
 use super::alerts::{Hook, start};
 use super::hosts::{Cluster, Role};
 use super::tasks::{shows, status};
+use crate::assert_eventually;
 
 /// Every password begins with it. Without a capital it does not look generated, so only a mark or a wording hides it.
 const MARK: &str = "planted0";
@@ -149,14 +150,17 @@ fn values_that_errors_quote_reach_neither_a_report_nor_an_alert() {
     std::fs::write(folder.join("field.yaml"), pod("field", "env: [{name: A, value:planted0field}]")).unwrap();
     cluster.apply(server, REFUSED);
 
-    let local = || {
+    let local = || -> Result<String, String> {
         let objects = cluster.kubectl(server, &["get", "-A", "events", "-o=json"])?;
         let pods = cluster.kubectl(server, &["get", "pods", "-o=jsonpath={.items[*].status}"])?;
         Ok(status(&cluster)? + &objects + &pods + &cluster.hosts[server].log())
     };
-    for end in SHOWN.into_iter().chain(PODS.map(|(name, _)| name)) {
-        shows(&format!("{MARK}{end}"), local);
-    }
+    let mut missing = Vec::from_iter(SHOWN.into_iter().chain(PODS.map(|(name, _)| name)));
+    assert_eventually!(300, "the user sees every password", {
+        let text = local()?;
+        missing.retain(|end| !text.contains(&format!("{MARK}{end}")));
+        if missing.is_empty() { Ok(()) } else { Err(format!("{missing:?} are missing in: {text}")) }
+    });
     shows("alias.yaml is not applied: line 5: invalid YAML: unknown anchor 'planted0alias'", || status(&cluster));
 
     let alerts = || Ok(hook.requests.lock().unwrap().iter().map(|(_, body)| format!("{body}\n")).collect::<String>());

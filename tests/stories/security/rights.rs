@@ -55,6 +55,8 @@ impl Caller<'_> {
     fn is_connected(&self, protocol: &str) -> bool {
         let mut client = self.0.host.command("timeout");
         client.args(["20", "openssl", "s_client", "-quiet", "-connect", "127.0.0.1:6443", "-alpn", protocol]);
+        // It does not verify the server, and the machine's CAs are slow to load.
+        client.args(["-no-CAfile", "-no-CApath", "-no-CAstore"]);
         if self.1 == "--cert" {
             client.args(["-cert", &self.2]);
         }

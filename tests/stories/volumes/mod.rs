@@ -26,10 +26,11 @@ const PASSPHRASE: &str = "seven lazy coracles";
 const IMAGE: &str = "--volume-backup-image=restic:test";
 const UNSCHEDULED: &str = "--volume-backup-schedule-cron=";
 /// Each transaction moves money between two of many pages, and counts itself. So a copy of mixed ages has another sum.
+/// Each batch fills the log enough for a checkpoint, so both files change many times a second.
 const BANK: &str = "cd /data; [ -e bank ] || { rm -f new*; sqlite3 new 'create table accounts(balance, filler); create table clock(ticks);
     insert into clock values (0); insert into accounts select 0, zeroblob(3000) from generate_series(1, 3000); pragma journal_mode=wal' && mv new bank; }
 while :; do yes 'pragma synchronous=off; begin; update accounts set balance = balance - 1 where rowid = (select abs(random()) % 3000 + 1); update clock set ticks = ticks + 1;
-    update accounts set balance = balance + 1 where rowid = (select abs(random()) % 3000 + 1); commit;' | head -n 1000; sleep 0.05; done | sqlite3 -bail -cmd '.timeout 60000' bank";
+    update accounts set balance = balance + 1 where rowid = (select abs(random()) % 3000 + 1); commit;' | head -n 100; sleep 0.05; done | sqlite3 -bail -cmd '.timeout 60000' -cmd 'pragma wal_autocheckpoint=100' bank";
 const IDLE: &str = "sleep 100000";
 
 /// A cluster whose first host is a server.
