@@ -246,7 +246,8 @@ fn secrets_come_back_from_s3_on_a_new_machine_after_all_keys_were_replaced() {
         (&[&before, &ca], "another passphrase", "the passphrase is wrong"),
         (&["s3://backups/truncated", &ca], PASSPHRASE, "damaged or truncated"),
         (&["s3://backups/zipped", &ca], PASSPHRASE, "a gzip file"),
-        (&["s3://backups/site/", &ca], PASSPHRASE, "holds no snapshots"),
+        (&["s3://backups/site/", &ca], PASSPHRASE, "holds no snapshots of Coracle, but s3://backups/site/one does"),
+        (&["s3://backups/site", &ca], PASSPHRASE, "but s3://backups/site/one does"),
     ] {
         assert_refused(restore(&cluster, fresh, args, passphrase), part);
     }
@@ -566,4 +567,31 @@ fn a_folder_has_the_pushed_images_and_opens_with_the_token_or_the_cluster_key() 
     let before = files_in(path("nas").as_ref(), &of_old_key).1;
     cluster.hosts[0].coracle(&["images", "purge", "app:1", "--yes"]).unwrap();
     assert!(files_in(path("nas").as_ref(), &of_old_key).1 <= before - pushed.1);
+}
+
+/// Unmounts its folder.
+struct Mounted<'a>(&'a Path);
+
+impl Drop for Mounted<'_> {
+    fn drop(&mut self) {
+        drop(Command::new("umount").arg("--lazy").arg(self.0).status());
+    }
+}
+
+#[test]
+fn a_folder_on_the_own_disk_is_reported_until_a_disk_is_mounted_over_it() {
+    let mut cluster = Cluster::empty();
+    cluster.add(Role::Server, &[]);
+    let dir = tempfile::tempdir().unwrap();
+    start(&mut cluster, 0, [format!("--backup-to={}", dir.path().display())]);
+    let back_up = || cluster.hosts[0].coracle(&["backup"]).unwrap();
+    assert!(back_up().contains("but not after the loss of server s1"));
+    let before = copies(&cluster.hosts[0]);
+
+    run(Command::new("mount").args(["-t", "tmpfs", "disk"]).arg(dir.path()));
+    let mounted = Mounted(dir.path());
+    assert!(!back_up().contains("the loss of"));
+    drop(mounted);
+    let after = copies(&cluster.hosts[0]);
+    assert!(before.iter().all(|copy| after.contains(copy)), "{before:?} {after:?}");
 }

@@ -185,6 +185,8 @@ pub struct Purge {
     pub servers: Vec<String>,
     /// Each other server, with the reason.
     pub missing_servers: Vec<String>,
+    /// The place of backups in which the servers are not allowed to erase anything.
+    pub backup: Option<String>,
     pub copies: Copies,
 }
 

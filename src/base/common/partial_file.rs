@@ -55,17 +55,21 @@ pub struct Checkpoint {
 struct Hashed {
     hash: Context,
     length: u64,
+    /// The bytes are only counted.
+    is_verified: bool,
 }
 
 impl Default for Hashed {
     fn default() -> Self {
-        Self { hash: Context::new(&SHA256), length: 0 }
+        Self { hash: Context::new(&SHA256), length: 0, is_verified: false }
     }
 }
 
 impl Write for Hashed {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.hash.update(bytes);
+        if !self.is_verified {
+            self.hash.update(bytes);
+        }
         self.length += bytes.len() as u64;
         Ok(bytes.len())
     }
@@ -122,6 +126,13 @@ impl PartialFile {
             Ok(partial)
         };
         coracle_tasks::spawn_blocking(create).await.map_err(io::Error::other)?
+    }
+
+    /// Stops hashing, for a sender that verifies its bytes itself.
+    #[must_use]
+    pub fn without_hash(mut self) -> Self {
+        self.state.written.is_verified = true;
+        self
     }
 
     /// The bytes so far, which is the offset at which the sender must continue.

@@ -217,7 +217,7 @@ impl Run {
             }
             (None, None) => {
                 cluster.update_state(&|state| state.sought_by = Some(claim.clone())).await?;
-                let what = "an empty directory, because no repository exists yet; if one should, check the setting volume-backup";
+                let what = "an empty directory, because no repository exists yet; if one should, check backup-to or volume-backup";
                 (EventType::Warning, what.to_owned())
             }
         })

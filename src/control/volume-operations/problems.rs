@@ -106,12 +106,14 @@ impl Snapshot<'_> {
     fn of_repository(&self, all: &mut Vec<Finding>) {
         let Some(state) = self.state().filter(|_| !self.is_drill) else { return };
         if self.settings.destination == Destination::Unset && state.node.is_some() {
-            let what =
-                format!("volumes were backed up to {}, but this server has no volume-backup setting", state.location);
+            let what = format!(
+                "volumes were backed up to {}, but this server has neither backup-to nor volume-backup",
+                state.location
+            );
             all.push(Finding::coded(
                 Code::VolumeBackupUnset,
                 what,
-                "set it on every server, or set it to false to end the backups",
+                "set one of them on every server, or set volume-backup to false to end the backups",
             ));
         }
         if self.settings.is_enabled() {

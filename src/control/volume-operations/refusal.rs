@@ -15,7 +15,9 @@ const NAMED_MAX: usize = 10;
 /// What an administrator must change. The messages may name the repository, so tenants do not see them.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
-    #[error("volume backups are not configured: set volume-backup on every server; see docs/volume-backup.md")]
+    #[error(
+        "volume backups are not configured: set backup-to or volume-backup on every server; see docs/volume-backup.md"
+    )]
     NotConfigured,
     #[error("{}", of_groups(.0))]
     Groups(Vec<(Vec<Claim>, Failure)>),
@@ -152,7 +154,7 @@ pub(crate) enum Refusal {
     Exited { verb: &'static str, code: i32, cause: String },
     #[error("this server is a restore drill, which changes no backups")]
     Drill,
-    #[error("node {node} lacks the directory {path} of volume-backup: mount or create it")]
+    #[error("node {node} lacks the directory {path} for the backups: mount or create it")]
     NotMounted { node: String, path: String },
     #[error(
         "{0} has no repository, and its disk seems not to be mounted; mount it, or run `coracle volume dismiss --all` \

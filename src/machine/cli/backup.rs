@@ -5,7 +5,6 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use clap::Args;
 use coracle_backup::offsite::Uploaded;
-use coracle_backup::offsite::index::Kind;
 use coracle_backup::offsite::options::Options;
 use coracle_common::status::snapshots::BackupView;
 use coracle_server::admin::backup_check::Proof;
@@ -62,16 +61,12 @@ fn request<T: DeserializeOwned>(instance: &Instance, operation: Operation) -> an
 fn take(instance: &Instance) -> anyhow::Result<()> {
     let Uploaded { copy, omitted, advice, totals, is_sealed_with_token } = request(instance, Operation::Take)?;
     let mut parts = vec![format!("the objects ({})", size(copy.size))];
-    for (kind, total) in totals {
-        let name = match kind {
-            Kind::Pushed => "pushed images",
-            Kind::Node => "imported images",
-            Kind::Manifest => "manifests",
-            Kind::Setting => "settings",
-            Kind::Audit => "the audit log",
-        };
-        parts.push(format!("{name} ({})", size(total.bytes)));
-    }
+    parts.extend(
+        totals
+            .iter()
+            .filter(|(_, total)| total.bytes > 0)
+            .map(|(kind, total)| format!("{} ({})", kind.title(), size(total.bytes))),
+    );
     print_line(format_args!("Point    {}", copy.path.display()));
     print_line(format_args!("Holds    {}", parts.join(", ")));
     let token = format!("the server token in {}", instance.data_dir.join("server/token").display());
@@ -101,10 +96,13 @@ pub(super) fn status_line(view: &BackupView, now: Timestamp) -> String {
         return "Backup   no recovery point yet; `coracle backup` takes one".to_owned();
     };
     let ago = |time| format!("{} ago", age(now.duration_since(time).as_secs().max(0)));
-    let except = match view.claims_without_backup {
+    let mut except = match view.claims_without_backup {
         0 => String::new(),
         claims => format!(", except {} without a backup", count(claims as u64, "claim")),
     };
+    if let Some(server) = &view.lost_with {
+        except.insert_str(0, &format!(", but not after the loss of server {server}"));
+    }
     let proof = match (view.proven, &view.unproven) {
         (Some(time), _) => format!("proven {}", ago(time)),
         (None, Some(cause)) => format!("not proven: {}", terminal::excerpt(cause)),
@@ -144,5 +142,7 @@ mod tests {
         assert_eq!(line(&doubtful), "Backup   in doubt at s3://backups/shop; not proven: denied");
         let view = BackupView { proven: Some(day(5)), unproven: None, claims_without_backup: 1, ..view };
         assert_eq!(line(&view), format!("{start}, except 1 claim without a backup; proven 5d ago"));
+        let view = BackupView { lost_with: Some("s1".into()), claims_without_backup: 0, ..view };
+        assert_eq!(line(&view), format!("{start}, but not after the loss of server s1; proven 5d ago"));
     }
 }

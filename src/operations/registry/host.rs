@@ -42,8 +42,8 @@ pub trait Host: Send + Sync {
         Box::pin(async { Ok(None) })
     }
 
-    /// Erases the files of purged images from this server's backups.
-    fn erase_backups(&self) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(async { Ok(()) })
+    /// Erases the files of purged images from this server's backups, and returns the place where it may not.
+    fn erase_backups(&self) -> BoxFuture<'_, io::Result<Option<String>>> {
+        Box::pin(async { Ok(None) })
     }
 }

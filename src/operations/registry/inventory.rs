@@ -17,7 +17,8 @@ use crate::tombstones::{Cause, Tombstone};
 /// What the records of all namespaces say about files.
 #[derive(Debug, Default)]
 pub struct Inventory {
-    files: BTreeMap<String, u64>,
+    /// The size of each, and the repositories that use it.
+    files: BTreeMap<String, (u64, Vec<String>)>,
     purged: BTreeSet<String>,
 }
 
@@ -44,17 +45,30 @@ impl Inventory {
             if let Ok(Tombstone { cause: Cause::Purged, hidden, .. }) = serde_json::from_slice(value) {
                 self.purged.extend(hidden.iter().map(|digest| file_name(&space, digest)));
             }
-        } else if let Some(digest) = name.split_once('@').and_then(|(_, digest)| Digest::parse(digest).ok())
+        } else if let Some((repository, digest)) = name.split_once('@')
+            && let Ok(digest) = Digest::parse(digest)
             && let Ok(Manifest { references, size, .. }) = serde_json::from_slice(value)
         {
-            self.files.insert(file_name(&space, &digest), size);
-            self.files.extend(references.blobs.iter().map(|blob| (file_name(&space, &blob.digest), blob.size)));
+            let image = space.image_name(repository);
+            for (digest, size) in references.blobs.iter().map(|blob| (&blob.digest, blob.size)).chain([(&digest, size)])
+            {
+                let (_, images) = self.files.entry(file_name(&space, digest)).or_insert((size, Vec::new()));
+                // The records of a repository are adjacent.
+                if images.last() != Some(&image) {
+                    images.push(image.clone());
+                }
+            }
         }
+    }
+
+    /// The names of the images that use a file, without their tags.
+    pub fn images_of(&self, file: &str) -> &[String] {
+        self.files.get(file).map_or(&[], |(_, images)| images)
     }
 
     /// The files that the records refer to, with their sizes. Each name ends in the file's SHA-256.
     pub fn files(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.files.iter().map(|(name, size)| (name.as_str(), *size))
+        self.files.iter().map(|(name, (size, _))| (name.as_str(), *size))
     }
 
     /// The files of purged images that no other image uses, sorted.

@@ -155,7 +155,7 @@ impl Registry {
         self.exchange(server, request(Method::POST, space, "copies", NONE).body(body)?).await
     }
 
-    pub(crate) async fn request_erasure(&self, server: &Server, space: &Space) -> Result<()> {
+    pub(crate) async fn request_erasure(&self, server: &Server, space: &Space) -> Result<Option<String>> {
         self.exchange(server, request(Method::POST, space, "purges", NONE).body(Body::empty())?).await
     }
 

@@ -129,7 +129,10 @@ impl Registry {
         let (erased, copies) = join(erasures, self.host.remove_copies(call.space.namespace(), true)).await;
         for (server, result) in servers.iter().zip(erased) {
             match result {
-                Ok(()) => purge.servers.push(server.name.clone()),
+                Ok(backup) => {
+                    purge.servers.push(server.name.clone());
+                    purge.backup = backup.or(purge.backup.take());
+                }
                 Err(error) => purge.missing_servers.push(error.explain()),
             }
         }
@@ -200,23 +203,24 @@ impl Registry {
         Ok(marked)
     }
 
-    async fn erase_on(self: &Arc<Self>, server: &Server, spaces: &[Space]) -> Result<()> {
+    async fn erase_on(self: &Arc<Self>, server: &Server, spaces: &[Space]) -> Result<Option<String>> {
         let failed = |cause| Error::Peer { server: server.name.clone(), cause };
         let erase = async {
+            let mut backup = None;
             for space in spaces {
-                if server.id == self.host.id() {
-                    self.erase(space).await.map_err(|error| failed(error.explain()))?;
+                backup = if server.id == self.host.id() {
+                    self.erase(space).await.map_err(|error| failed(error.explain()))?
                 } else {
-                    self.request_erasure(server, space).await?;
-                }
+                    self.request_erasure(server, space).await?
+                };
             }
-            Ok(())
+            Ok(backup)
         };
         tokio::time::timeout(ERASE_TIMEOUT, erase).await.map_err(|_| failed("it has not responded".to_owned()))?
     }
 
-    /// Deletes this server's files of purged images, and those in its backups.
-    pub(crate) async fn erase(self: &Arc<Self>, space: &Space) -> Result<()> {
+    /// Deletes this server's files of purged images, and those in its backups. Returns the backup that it may not change.
+    pub(crate) async fn erase(self: &Arc<Self>, space: &Space) -> Result<Option<String>> {
         // A store that is behind would lack the purge, or a later push of the same files.
         self.backend.barrier().await?;
         let turn = self.sweeps.enter(space.owner()).await;

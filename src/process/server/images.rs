@@ -66,7 +66,7 @@ impl Host for ServerHost {
         })
     }
 
-    fn erase_backups(&self) -> BoxFuture<'_, io::Result<()>> {
+    fn erase_backups(&self) -> BoxFuture<'_, io::Result<Option<String>>> {
         Box::pin(async { self.offsite.erase_purged().await.map_err(flatten) })
     }
 }

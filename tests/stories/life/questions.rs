@@ -28,7 +28,9 @@ pub fn ask_all(firm: &mut Firm) {
     serves_every_row(firm, &firm.machines());
     for machine in firm.machines() {
         firm.until(&format!("the status of {} is clean", firm.host(machine).name), |firm| {
-            let problems = problems(firm, machine)?;
+            let mut problems = problems(firm, machine)?;
+            // The folder that stands in for a share may be on the root disk, which all machines have in common.
+            problems.retain(|it| it.code != "offsite-same-disk");
             if problems.is_empty() { Ok(()) } else { Err(format!("{problems:?}")) }
         });
     }

@@ -263,6 +263,15 @@ fn imported_images_come_back_from_the_backup_without_a_command() {
     assert_eq!(back_up(&site), layers);
     site.kubectl("delete node a1");
     site.kubectl("delete pods --all --force");
+
+    // No point is taken during this rotation, so the next must find the image under the key of a CA that is gone.
+    std::fs::rename(&backups, site.path("away")).unwrap();
+    site.cluster.hosts[0].coracle(&["certificate", "rotate-ca", "--now"]).unwrap();
+    std::fs::rename(site.path("away"), &backups).unwrap();
+    site.cluster.hosts[0].coracle(&["backup"]).unwrap();
+    let layers = back_up(&site);
+    assert_eq!(String::from_utf8_lossy(&layers).lines().count(), 4);
+    site.cluster.hosts[agent].flags.clear();
     site.cluster.start(agent);
     site.await_pod("app", Some("a1"));
     assert_eq!(back_up(&site), layers);

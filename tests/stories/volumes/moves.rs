@@ -18,7 +18,7 @@ fn an_application_moves_with_all_its_claims_and_can_return() {
     let ticks = site.await_bank("db", 0);
 
     site.refuses("move db --to absent", "the node \"absent\" does not exist");
-    site.refuses("backup db", "set volume-backup");
+    site.refuses("backup db", "set backup-to or volume-backup");
     site.kubectl("cordon s1");
     site.refuses("move db --to s1", "node s1 is cordoned");
     site.kubectl("uncordon s1");

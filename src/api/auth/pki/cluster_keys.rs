@@ -44,6 +44,8 @@ pub struct ClusterKeys {
     pub generation: u64,
     /// Hashes of the server CAs of before and of a supplied chain, as join tokens carry them.
     pub former_cas: Vec<CaHash>,
+    /// The [`backup_secret`] of each of the latest server CAs of before, oldest first.
+    pub(super) former_backup_secrets: Vec<String>,
     /// The cross-signed server CAs of the latest rotations, in base64; see [`coracle_common::join::rejoin`].
     pub succession: Vec<String>,
     /// Nodes whose credentials are revoked.
@@ -100,6 +102,8 @@ struct Record {
     generation: u64,
     #[serde(default)]
     former_cas: Vec<CaHash>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    former_backup_secrets: Vec<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     succession: Vec<String>,
     #[serde(default, skip_serializing_if = "Revocations::is_empty")]
@@ -171,6 +175,14 @@ impl Authorities {
     }
 }
 
+/// What the files of recovery points are encrypted with while this server CA signs. It does not reveal the CA's key.
+pub(super) fn backup_secret(server_ca: &Authority) -> String {
+    hex::encode(ring::digest::digest(
+        &ring::digest::SHA256,
+        format!("coracle files {}", server_ca.key_pem()).as_bytes(),
+    ))
+}
+
 /// PEM of several authorities, the one that signs first.
 pub fn bundle(authorities: &[&Authority]) -> String {
     authorities.iter().map(|authority| authority.chain_pem()).collect()
@@ -194,6 +206,7 @@ impl ClusterKeys {
             other: None,
             generation: 0,
             former_cas: Vec::new(),
+            former_backup_secrets: Vec::new(),
             succession: Vec::new(),
             revocations: Revocations::default(),
             user_tokens: UserTokens::default(),
@@ -205,6 +218,19 @@ impl ClusterKeys {
     /// Whose serving certificates are trusted; the one that signs is first, in all of these lists.
     pub fn server_roots(&self) -> Vec<&Authority> {
         std::iter::once(&self.server_ca).chain(self.other.as_ref().map(|other| &other.server_ca)).collect()
+    }
+
+    /// What the files of new recovery points are encrypted with.
+    pub fn backup_secret(&self) -> String {
+        backup_secret(&self.server_ca)
+    }
+
+    /// That secret, and then those of other CAs. The only copy of an image may still be under one of those.
+    pub fn backup_secrets(&self) -> Vec<String> {
+        let mut all: Vec<String> = self.server_roots().into_iter().map(backup_secret).collect();
+        all.extend(self.former_backup_secrets.iter().rev().cloned());
+        all.dedup();
+        all
     }
 
     /// Whose client certificates are trusted.
@@ -326,6 +352,7 @@ impl ClusterKeys {
             other,
             generation: self.generation,
             former_cas: self.former_cas.clone(),
+            former_backup_secrets: self.former_backup_secrets.clone(),
             succession: self.succession.clone(),
             revocations: self.revocations.clone(),
             user_tokens: self.user_tokens.clone(),
@@ -361,6 +388,7 @@ impl ClusterKeys {
             other: record.other.as_ref().map(Pairs::open).transpose()?,
             generation: record.generation,
             former_cas: record.former_cas,
+            former_backup_secrets: record.former_backup_secrets,
             succession: record.succession,
             revocations: record.revocations,
             user_tokens: record.user_tokens,

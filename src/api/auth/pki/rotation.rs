@@ -10,7 +10,7 @@
 //! | none | the new key | the new ones | the new ones | |
 
 use super::PkiError;
-use super::cluster_keys::{Authorities, ClusterKeys};
+use super::cluster_keys::{Authorities, ClusterKeys, backup_secret};
 use crate::jwt::SigningKey;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use coracle_apimachinery::clock;
@@ -140,6 +140,8 @@ impl ClusterKeys {
         self.former_cas.push(CaHash::of_pem(self.server_ca.certificate_pem()));
         let surplus = self.former_cas.len().saturating_sub(FORMER);
         self.former_cas.drain(..surplus);
+        self.former_backup_secrets.push(backup_secret(&self.server_ca));
+        self.former_backup_secrets.drain(..self.former_backup_secrets.len().saturating_sub(FORMER));
         self.succession.push(STANDARD.encode(self.server_ca.vouch_for(&other.server_ca)?));
         self.succession.drain(..self.succession.len().saturating_sub(MAX_SUCCESSION));
         std::mem::swap(&mut self.server_ca, &mut other.server_ca);
@@ -236,6 +238,18 @@ mod tests {
         {
             assert_eq!(next(Phase::Issue, true, servers, nodes, -1), Action::Wait, "{servers:?} {nodes:?}");
         }
+    }
+
+    #[test]
+    fn the_secret_of_earlier_backups_outlasts_an_early_rotation() {
+        let mut keys = ClusterKeys::generate(SystemTime::now()).unwrap();
+        let before = keys.backup_secret();
+        keys.begin_rotation(NOW, Duration::ZERO, true).unwrap();
+        keys.add_authorities(SystemTime::now()).unwrap();
+        keys.use_new_authorities(NOW).unwrap();
+        keys.retire_old_authorities();
+        assert_ne!(keys.backup_secret(), before);
+        assert_eq!(keys.copy().unwrap().backup_secrets(), [keys.backup_secret(), before]);
     }
 
     /// Every pair of neighbouring states must understand each other: servers are at either while a step spreads.

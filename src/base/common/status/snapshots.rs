@@ -47,6 +47,8 @@ pub struct BackupView {
     pub point: Option<Snapshot>,
     /// The time of that point, or of a claim's last backup if that is older.
     pub restorable_to: Option<Timestamp>,
+    /// The server that has the destination on its own disk, so that the backups do not protect against its loss.
+    pub lost_with: Option<String>,
     /// The claims that have a backup.
     pub claims: usize,
     /// The bound claims that have none, although they have not opted out.

@@ -66,6 +66,9 @@ fn print_report(image: &str, purge: &Purge) {
     if *shared_files > 0 {
         print_line(format_args!("files that stay: {shared_files}, used by {}", purge.shared_with.join(", ")));
     }
+    if let Some(place) = &purge.backup {
+        print_line(format_args!("the earlier backups in {place} keep it, because the servers may not delete there"));
+    }
     for copy in copies.kept.iter().filter(|copy| is_other_image(copy)) {
         print_line(describe(copy));
     }

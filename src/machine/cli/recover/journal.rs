@@ -23,6 +23,8 @@ pub(super) struct Journal {
     pub is_unpacked: bool,
     /// The configuration file, unless it is the default one.
     pub config: Option<PathBuf>,
+    /// The flags for the server in the run that unpacked the point. The configuration of a package has them.
+    pub flags: Vec<String>,
     /// What the point lacks, or what could not be unpacked.
     pub omitted: Vec<String>,
 }

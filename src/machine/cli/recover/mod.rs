@@ -23,19 +23,20 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
-use clap::Args;
+use anyhow::{Context, anyhow, bail, ensure};
+use clap::{Args, CommandFactory};
 use coracle_backup::offsite::options::PASSPHRASE;
 use coracle_common::child;
-use coracle_migrate::switch::service::{has_systemd, systemctl};
+use coracle_migrate::switch::service::{has_systemd, run as run_program, systemctl};
 use coracle_node::DATA_DIR;
 use coracle_node::lock::DataDirLock;
 
 use self::journal::Journal;
 use super::client::{Instance, print_line};
 use super::install;
+use crate::configuration::flags::Start;
 use crate::configuration::flags::s3::S3Args;
-use crate::configuration::process_environment;
+use crate::configuration::{Role, process_environment, sources};
 
 /// `coracle recover`.
 #[derive(Debug, Args)]
@@ -90,6 +91,22 @@ pub fn run(mut args: RecoverArgs) -> anyhow::Result<ExitCode> {
 }
 
 impl RecoverArgs {
+    fn server_flags(&self) -> Vec<String> {
+        self.join.iter().map(|url| format!("--server={url}")).chain(self.flags.iter().cloned()).collect()
+    }
+
+    /// Those flags and the token, for the service of a package, which reads only the configuration file.
+    fn as_settings(&self) -> anyhow::Result<settings::Flags> {
+        let cli = Start::command();
+        let server = cli.find_subcommand(Role::Server.name()).context("find the flags of the server")?;
+        let layer = sources::command_line(server, &self.server_flags())
+            .map_err(|argument| anyhow!("{argument}: expected a flag of `coracle server` with its value"))?;
+        let token = process_environment("CORACLE_TOKEN").filter(|token| !token.is_empty());
+        let mut all = settings::Flags::from_iter(token.map(|token| ("token".to_owned(), vec![token])));
+        all.extend(layer.into_iter().map(|(name, values)| (name, values.into_iter().map(|it| it.text).collect())));
+        Ok(all)
+    }
+
     /// Also makes the paths absolute, because they become settings.
     fn check(&mut self) -> anyhow::Result<()> {
         let mut names = self.flags.iter().filter_map(|flag| flag.split('=').next());
@@ -118,11 +135,12 @@ fn start(args: &RecoverArgs, journal: &Journal) -> anyhow::Result<()> {
         flags.push(format!("--data-dir={}", data_dir.display()));
     }
     flags.extend(journal.config.iter().map(|file| format!("--config={}", file.display())));
-    flags.extend(args.join.iter().map(|url| format!("--server={url}")));
-    flags.extend(args.flags.iter().cloned());
+    let own = args.server_flags();
     if install::is_packaged() {
-        return start_packaged(data_dir, &flags);
+        let is_configured = flags.is_empty() && (own.is_empty() || own == journal.flags);
+        return start_packaged(args, is_configured);
     }
+    flags.extend(own);
     let mut command = child::command(std::env::current_exe().context("find this binary")?);
     command.args(["install", "server"]).args(flags).envs(std::env::vars_os()).env_remove(PASSPHRASE);
     let status = command.status().context("run the installer")?;
@@ -131,14 +149,26 @@ fn start(args: &RecoverArgs, journal: &Journal) -> anyhow::Result<()> {
 }
 
 /// The package has a service already, which takes its settings from the configuration file.
-fn start_packaged(data_dir: &Path, flags: &[String]) -> anyhow::Result<()> {
-    if DataDirLock::holder(data_dir).is_some() {
+fn start_packaged(args: &RecoverArgs, is_configured: bool) -> anyhow::Result<()> {
+    if DataDirLock::holder(&args.instance.data_dir).is_some() {
         return Ok(());
     }
     ensure!(
-        has_systemd() && flags.is_empty(),
+        is_configured && (has_systemd() || Path::new("/run/openrc").is_dir()),
         "the backup is unpacked, but this binary belongs to a package or an image: start its server with the flags that \
          you gave here, and repeat this command"
     );
-    Ok(systemctl(&["enable", "--now", "coracle"])?)
+    if has_systemd() {
+        systemctl(&["enable", "--now", "coracle"])?;
+    } else {
+        run_program("rc-update add", child::command("rc-update").args(["add", "coracle", "default"]))?;
+        // The output is not captured, because the supervisor could keep a pipe open.
+        let status = child::command("rc-service").args(["coracle", "start"]).status().context("run rc-service")?;
+        ensure!(status.success(), "the service coracle has not started; correct the cause, and repeat this command");
+    }
+    // Only a first server is awaited afterwards, and a further one has yet to join.
+    if args.join.is_some() {
+        wait::for_server(args)?;
+    }
+    Ok(())
 }

@@ -135,6 +135,10 @@ pub(super) fn has_passphrase(old: &ServerSettings) -> bool {
     last(old, "snapshot-passphrase-file").is_some_and(|file| !file.is_empty()) || old.variables.contains_key(PASSPHRASE)
 }
 
+pub(super) fn is_witness(old: &ServerSettings) -> bool {
+    last(old, "witness").and_then(parse_bool) == Some(true)
+}
+
 /// Where a file of the old server's settings belongs. `None` for its configuration, and for the files of settings that are left out.
 pub(super) fn place_of(old: &ServerSettings, file: &Path, data_dir: &Path) -> Option<PathBuf> {
     let config = last(old, "config").unwrap_or(CONFIG);

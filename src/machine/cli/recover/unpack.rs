@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use coracle_backup::offsite::destination::Destination;
 use coracle_backup::offsite::index::{Kind, ServerSettings};
 use coracle_backup::offsite::options::{Options, PASSPHRASE};
@@ -37,6 +37,9 @@ const VOLUME_WAIT: Duration = Duration::from_secs(30);
 pub(super) fn run(args: &RecoverArgs, unfinished: Option<Journal>) -> anyhow::Result<Journal> {
     let data_dir = &args.instance.data_dir;
     let options = args.s3.absolute_options()?;
+    if install::is_packaged() {
+        args.as_settings().context("nothing was changed")?;
+    }
     // The configuration file that the command names may be the one that it is to write.
     let config = args.instance.config.clone().map(|file| if file.exists() { file } else { "/dev/null".into() });
     let instance = Instance { config, ..args.instance.clone() };
@@ -57,11 +60,16 @@ pub(super) fn run(args: &RecoverArgs, unfinished: Option<Journal>) -> anyhow::Re
         let opened = opened.await.and_then(|(point, fetched)| {
             ensure!(
                 fetched.cluster_key.is_some(),
-                "{source} is not sealed: use `coracle snapshot restore --cluster-key`"
+                "{0} is not sealed, so it needs the cluster.key of its server: run `coracle snapshot restore {0} \
+                 --cluster-key FILE`, and then `coracle install`",
+                fetched.origin
             );
             Ok((point, fetched))
         });
-        let (point, fetched) = opened.context("nothing was changed").inspect_err(|_| {
+        // The messages name the settings of a server, and this command has shorter flags for them.
+        let as_flags =
+            |error| anyhow!(format!("{error:#}").replace("--snapshot-s3-", "--s3-").replace(" snapshot-s3-", " --s3-"));
+        let (point, fetched) = opened.map_err(as_flags).context("nothing was changed").inspect_err(|_| {
             new_folders.iter().for_each(|folder| drop(std::fs::remove_dir(folder)));
         })?;
         let _lock = DataDirLock::take(data_dir)?;
@@ -99,6 +107,7 @@ async fn unpack(args: &RecoverArgs, s3: &Options, point: Option<&Point>, fetched
             Some(file) if file.exists() && !file.is_file() => Some(data_dir.join("config.yaml")),
             other => other.clone(),
         },
+        flags: args.server_flags(),
         ..Journal::default()
     };
     journal.save(data_dir)?;
@@ -108,7 +117,9 @@ async fn unpack(args: &RecoverArgs, s3: &Options, point: Option<&Point>, fetched
             print_line(format_args!("Unpacking {}, which was taken at {:.0}", fetched.origin, point.index.created));
             journal.omitted = unpack_files(args, point, &settings).await;
         }
-        None => journal.omitted.push(format!("{} has no settings, manifests or images", fetched.origin)),
+        None => {
+            journal.omitted.push(format!("the settings, manifests and images, because {} has no index", fetched.origin))
+        }
     }
     save_settings(journal.config.as_deref().unwrap_or(CONFIG.as_ref()), settings)?;
     if args.join.is_none() {
@@ -117,7 +128,8 @@ async fn unpack(args: &RecoverArgs, s3: &Options, point: Option<&Point>, fetched
         let report = Box::pin(reset::restore_fetched(data_dir, fetched, options)).await?;
         // Another server may have restored the same snapshot, and this one must not create a cluster instead.
         ensure!(is_member(data_dir), "{report}");
-        record::note_recovery(data_dir, &journal.origin, size).context("record the recovery")?;
+        record::note_recovery(data_dir, &journal.origin, size, journal.omitted.clone())
+            .context("record the recovery")?;
         report.lines().for_each(print_line);
     }
     journal.is_unpacked = true;
@@ -154,13 +166,22 @@ fn adapt_settings(
         files::write(&file, format!("{}\n", secret.text).as_bytes(), 0o600)?;
         adapted.give("snapshot-passphrase-file", file.display());
     }
+    if install::is_packaged() {
+        adapted.given.extend(args.as_settings()?);
+    }
     // Pods and local volumes are bound to the name.
     let is_named =
         configuration::intended_value(Role::Server, &args.flags, &process_environment, "node-name").is_some();
     adapted.dropped.retain(|name| name != "node-name" || !is_named);
     let head = coracle_raft::snapshot_head(&fetched.file)?;
-    let servers = Vec::from_iter(head.members.iter().map(|member| member.name.as_str()));
-    let (host, author) = (configuration::flags::node::host_name()?, point.map(|point| point.index.server.as_str()));
+    let mut servers = Vec::from_iter(head.members.iter().map(|member| member.name.as_str()));
+    let (host, mut author) = (configuration::flags::node::host_name()?, point.map(|point| point.index.server.as_str()));
+    if point.is_some_and(|point| settings::is_witness(&point.index.settings)) {
+        // No pod or volume is bound to the name of a witness.
+        servers.retain(|server| Some(*server) != author);
+        author = servers.first().copied();
+        print_line("A witness took this point, so it has only the settings and manifests of that machine.");
+    }
     if let Some(server) = settings::replaced_server(&servers, &host, author)
         && args.join.is_none()
         && (servers.len() == 1 || !is_named)
@@ -178,6 +199,8 @@ fn adapt_settings(
 async fn unpack_files(args: &RecoverArgs, point: &Point, settings: &Adapted) -> Vec<String> {
     let data_dir = &args.instance.data_dir;
     let mut omitted = point.index.omitted.clone();
+    // A key that may not list gets a point only by its full name, and then finds a gap when it reads.
+    omitted.extend(point.gaps().await.unwrap_or_default());
     for file in point.index.files.iter().filter(|file| file.kind == Kind::Setting) {
         let place = settings::place_of(&point.index.settings, file.name.as_ref(), data_dir);
         let Some(place) = place.filter(|place| !files::exists(place)) else { continue };

@@ -38,10 +38,14 @@ struct Observation {
     unready: Unready,
 }
 
-pub(super) fn run(args: &RecoverArgs, journal: &Journal) -> anyhow::Result<ExitCode> {
-    // The service of a package may still be starting.
+/// The service of a package may still be starting.
+pub(super) fn for_server(args: &RecoverArgs) -> anyhow::Result<Client> {
     let connect = || Client::open(&args.instance).and_then(|client| machines::list(&client).map(|_| client));
-    let client = retry(START_TIMEOUT, connect).context("reach the recovered server")?;
+    retry(START_TIMEOUT, connect).context("reach the recovered server")
+}
+
+pub(super) fn run(args: &RecoverArgs, journal: &Journal) -> anyhow::Result<ExitCode> {
+    let client = for_server(args)?;
     let StatusView { problems, advice, .. } = client.invoke(endpoints::STATUS)?;
     // The finding with a command says only that the drill runs no node.
     if let Some(drill) = problems.iter().chain(&advice).find(|it| it.code == Code::Drill && it.command.is_none()) {

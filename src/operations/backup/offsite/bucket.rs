@@ -177,6 +177,13 @@ impl Storage for Bucket {
         self.store.list_paginated(folder, options).await.map(drop).map_err(|error| self.failed("list", "", error))
     }
 
+    async fn folders(&self) -> Vec<String> {
+        let options = PaginatedListOptions { delimiter: Some("/".into()), ..Default::default() };
+        let folder = Some(self.target.folder.as_str()).filter(|text| !text.is_empty());
+        let Ok(page) = self.store.list_paginated(folder, options).await else { return Vec::new() };
+        page.result.common_prefixes.iter().filter_map(|path| path.filename().map(str::to_owned)).collect()
+    }
+
     async fn delete(&self, name: &str) -> anyhow::Result<()> {
         match self.store.delete(&self.path(name)?).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::Instant;
 
-use super::files::{Files, parse_piece};
+use super::files::{Files, Present, parse_piece};
 use super::name::{CopyName, Owner};
 use super::signer::sha256;
 use super::storage::Object;
@@ -122,17 +122,21 @@ impl Files {
             }
         }
         // This comes last, so that a key that may not read still deletes the obsolete indexes.
-        let mut needed = HashSet::new();
+        let (mut needed, mut unsent) = (HashSet::new(), HashSet::new());
+        let present: Present = pieces.into_iter().map(|object| (object.name, object.size)).collect();
         for copy in kept {
             for file in self.read_index(copy).await?.unwrap_or_default().files {
-                needed.extend(file.parts.iter().map(|part| self.keys.content(&file, part)));
+                let content = |part| self.keys.content(&file, part);
+                needed.extend(file.parts.iter().map(content));
+                unsent.extend(file.parts.iter().filter(|part| !self.has(&present, &file, part)).map(content));
             }
         }
         let is_garbage = |name: &String| match parse_piece(name) {
             Some((key, content)) if key == self.keys.id => !needed.contains(content),
-            Some((key, _)) => !other_keys.contains(key),
+            // What has not been sent again since a CA rotation may be the only copy.
+            Some((key, content)) => !other_keys.contains(key) && !unsent.contains(content),
             None => false,
         };
-        Ok(pieces.into_iter().map(|object| object.name).filter(is_garbage).collect())
+        Ok(present.into_keys().filter(is_garbage).collect())
     }
 }

@@ -1,6 +1,6 @@
 //! What a server puts into a recovery point, and where it reads that.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
@@ -56,6 +56,8 @@ pub trait Source: Send + Sync {
 pub struct Offers {
     /// Each from [`File::of_node`].
     pub files: Vec<File>,
+    /// What users call the images that each file belongs to, by the name of the file.
+    pub images: BTreeMap<String, Vec<String>>,
     /// What it cannot offer, with the causes.
     pub omitted: Vec<String>,
     /// What may be missing until an upgrade has ended. The point still counts as complete.

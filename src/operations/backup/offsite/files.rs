@@ -5,8 +5,8 @@
 //! points/CLUSTER/COPY.KEY.index         the index, written first
 //! files/CLUSTER/KEY.CONTENT.NUMBER      a sealed piece of a content
 //! ```
-//! A piece takes one request, and a transfer holds one piece in memory. The last piece of a content is written only after the whole has
-//! been verified, so a content whose pieces all exist is correct.
+//! A piece takes one request, and a transfer holds one piece in memory. Nodes and servers share contents, and a write may replace a
+//! good piece, so only verified pieces are written. A content of several pieces is therefore read twice.
 
 use std::collections::{HashMap, HashSet};
 use std::io::{self, ErrorKind};
@@ -82,7 +82,7 @@ impl Files {
     }
 
     /// The name and the plain size of each piece. An empty part has one.
-    fn pieces(&self, file: &File, part: &Part) -> impl DoubleEndedIterator<Item = (String, u64)> + use<> {
+    fn pieces(&self, file: &File, part: &Part) -> impl Iterator<Item = (String, u64)> + use<> {
         let (start, size) = (self.piece_prefix(file, part), part.size);
         (0..size.div_ceil(PIECE).max(1))
             .map(move |number| (format!("{start}{number}"), PIECE.min(size - number * PIECE)))
@@ -92,8 +92,25 @@ impl Files {
         self.pieces(file, part).all(|(name, size)| present.get(&name) == Some(&(size + OVERHEAD)))
     }
 
+    pub(super) fn has_all(&self, present: &Present, file: &File) -> bool {
+        file.parts.iter().all(|part| self.has(present, file, part))
+    }
+
+    /// Whether the destination has the whole file now.
+    pub(super) async fn holds(&self, file: &File) -> anyhow::Result<bool> {
+        let mut present = Present::new();
+        for part in &file.parts {
+            present.extend(self.listed(&self.piece_prefix(file, part)).await?);
+        }
+        Ok(self.has_all(&present, file))
+    }
+
     pub(super) async fn present(&self) -> anyhow::Result<Present> {
-        let objects = self.storage.objects(&self.files_folder()).await?;
+        self.listed(&self.files_folder()).await
+    }
+
+    async fn listed(&self, prefix: &str) -> anyhow::Result<Present> {
+        let objects = self.storage.objects(prefix).await?;
         Ok(objects.into_iter().map(|object| (object.name, object.size)).collect())
     }
 
@@ -140,8 +157,7 @@ impl Files {
             for part in &file.parts {
                 let may_list = !stored.is_blind && failed_requests < MAX_FAILURES;
                 if may_list && part.size >= PIECE && !self.has(&present, file, part) {
-                    let arrived = self.storage.objects(&self.piece_prefix(file, part)).await.unwrap_or_default();
-                    present.extend(arrived.into_iter().map(|object| (object.name, object.size)));
+                    present.extend(self.listed(&self.piece_prefix(file, part)).await.unwrap_or_default());
                 }
                 let result = if self.has(&present, file, part) {
                     Ok(())
@@ -169,34 +185,31 @@ impl Files {
         contents: &Contents,
         present: &mut Present,
     ) -> Result<(), SendError> {
-        let mut source = Reader { stream: contents.open(file, offset, part.size).await?, rest: Bytes::new() };
-        let (mut pieces, mut hash) = (self.pieces(file, part).peekable(), digest::Context::new(&SHA256));
-        // The last piece of a content that has lost another must not vouch for what is written now.
-        if let Some((last, _)) = self.pieces(file, part).next_back()
-            && part.size > PIECE
-            && present.remove(&last).is_some()
-        {
-            self.storage.delete(&last).await.map_err(SendError::Storage)?;
-        }
-        while let Some((name, size)) = pieces.next() {
-            let (plain, keys, owned) = (source.read_exactly(size).await?, self.keys.clone(), name.clone());
-            let sealed;
-            let sealing = coracle_tasks::spawn_blocking(move || {
-                hash.update(&plain);
-                (hash, keys.seal(&owned, plain))
-            });
-            (hash, sealed) = sealing.await.map_err(io::Error::other)?;
-            if pieces.peek().is_none() {
-                self.verify(file, part, &hash)?;
+        // The checksum of the content up to the end of each piece.
+        let mut checksums = vec![part.checksum.clone()];
+        if part.size > PIECE {
+            let mut source = Reader::new(contents.open(file, offset, part.size).await?);
+            checksums.clear();
+            for (_, size) in self.pieces(file, part) {
+                source.read_exactly(size).await?;
+                checksums.push(self.keys.checksum(file.kind, source.hash.clone().finish().as_ref()));
             }
-            self.storage.write(&name, sealed.map_err(io::Error::other)?).await.map_err(SendError::Storage)?;
+            self.verify(file, &part.checksum, &source.hash)?;
+        }
+        let mut source = Reader::new(contents.open(file, offset, part.size).await?);
+        for ((name, size), checksum) in self.pieces(file, part).zip(checksums) {
+            let (plain, keys, owned) = (source.read_exactly(size).await?, self.keys.clone(), name.clone());
+            self.verify(file, &checksum, &source.hash)?;
+            let sealed = coracle_tasks::spawn_blocking(move || keys.seal(&owned, plain)).await;
+            let sealed = sealed.map_err(io::Error::other)?.map_err(io::Error::other)?;
+            self.storage.write(&name, sealed).await.map_err(SendError::Storage)?;
             present.insert(name, size + OVERHEAD);
         }
         Ok(())
     }
 
-    fn verify(&self, file: &File, part: &Part, hash: &digest::Context) -> io::Result<()> {
-        if self.keys.checksum(file.kind, hash.clone().finish().as_ref()) == part.checksum {
+    fn verify(&self, file: &File, checksum: &str, hash: &digest::Context) -> io::Result<()> {
+        if self.keys.checksum(file.kind, hash.clone().finish().as_ref()) == checksum {
             return Ok(());
         }
         Err(io::Error::new(ErrorKind::InvalidData, "its content does not match its checksum"))
@@ -218,7 +231,7 @@ impl Files {
             let plain = plain.ok_or_else(missing)?;
             hash.update(&plain);
             if pieces.peek().is_none() {
-                this.verify(&file, &part, &hash)?;
+                this.verify(&file, &part.checksum, &hash)?;
             }
             io::Result::Ok(Some((Bytes::from(plain), (this, file, part, pieces, hash))))
         });
@@ -252,9 +265,15 @@ pub(super) fn parse_piece(name: &str) -> Option<(&str, &str)> {
 struct Reader {
     stream: Stream,
     rest: Bytes,
+    /// It covers the pieces that have been read.
+    hash: Box<digest::Context>,
 }
 
 impl Reader {
+    fn new(stream: Stream) -> Reader {
+        Reader { stream, rest: Bytes::new(), hash: Box::new(digest::Context::new(&SHA256)) }
+    }
+
     async fn read_exactly(&mut self, size: u64) -> io::Result<Vec<u8>> {
         let [length, capacity] = [size, size + OVERHEAD].map(|bytes| usize::try_from(bytes).unwrap_or_default());
         let mut piece = Vec::with_capacity(capacity);
@@ -265,6 +284,12 @@ impl Reader {
             }
             piece.extend_from_slice(&self.rest.split_to(self.rest.len().min(length - piece.len())));
         }
+        let mut hash = self.hash.clone();
+        let hashing = coracle_tasks::spawn_blocking(move || {
+            hash.update(&piece);
+            (hash, piece)
+        });
+        (self.hash, piece) = hashing.await.map_err(io::Error::other)?;
         Ok(piece)
     }
 }

@@ -5,7 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -49,6 +49,16 @@ impl Folder {
 
     pub(super) fn enclosing_repository(&self) -> Option<&Path> {
         self.0.parent().filter(|_| self.0.ends_with(IN_REPOSITORY))
+    }
+
+    /// Whether it is on the file system of the root or of the data directory, as what an unmounted disk leaves is. This blocks.
+    pub(super) fn is_on_own_disk(&self, data_dir: &Path) -> bool {
+        let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+        let identify = |path: &Path| Some((path.metadata().ok()?.dev(), device(&path.canonicalize().ok()?, &mounts)));
+        let Some((number, device)) = identify(self.enclosing_repository().unwrap_or(&self.0)) else { return false };
+        // Each subvolume of Btrfs has a number of its own.
+        let mut own = [Path::new("/"), data_dir].into_iter().filter_map(identify);
+        own.any(|other| other.0 == number || (device.is_some() && other.1 == device))
     }
 
     /// Makes it writable, unless its disk seems to be absent. `was_used` is whether this server's last copy went there.
@@ -177,6 +187,14 @@ impl Storage for Folder {
         self.run("list", prefix, |this, prefix| Ok(this.entries(prefix)?)).await
     }
 
+    async fn folders(&self) -> Vec<String> {
+        let listed = self.run("list", "", |this, _| {
+            let folders = fs::read_dir(&this.0)?.flatten().filter(|entry| entry.path().is_dir());
+            Ok(folders.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+        });
+        listed.await.unwrap_or_default()
+    }
+
     async fn delete(&self, name: &str) -> anyhow::Result<()> {
         self.run("delete", name, |this, name| Ok(optional(fs::remove_file(this.0.join(name))).map(drop)?)).await
     }
@@ -195,6 +213,13 @@ fn mount_points(path: &Path, table: &str) -> Vec<PathBuf> {
     let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
     let points = entries.filter_map(|line| Some(PathBuf::from(line.split_whitespace().nth(1)?.replace("\\040", " "))));
     points.filter(|point| path.starts_with(point) && point.parent().is_some()).collect()
+}
+
+/// The block device that holds `path`.
+fn device<'a>(path: &Path, mounts: &'a str) -> Option<&'a str> {
+    let is_above = |line: &&str| line.split(' ').nth(1) == Some("/") || !mount_points(path, line).is_empty();
+    let depth = |line: &&str| line.split(' ').nth(1).map(str::len);
+    mounts.lines().filter(is_above).max_by_key(depth)?.split(' ').next().filter(|source| source.starts_with("/dev/"))
 }
 
 /// A mount point above `path` that `fstab` has and `mounts` lacks.
@@ -240,6 +265,16 @@ mod tests {
         {
             assert_eq!(is_bare_mount_point(path.as_ref(), mounts), is_bare, "{path}");
         }
+    }
+
+    #[test]
+    fn a_folder_beside_the_data_directory_or_in_another_subvolume_is_on_the_own_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(Folder(dir.path().join(IN_REPOSITORY)).is_on_own_disk(dir.path()));
+        assert!(!Folder("/proc".into()).is_on_own_disk(dir.path()));
+        let mounts = "/dev/a /srv btrfs\n/dev/a / btrfs\n/dev/b /srv/usb ext4\nnas:/b /srv/nas nfs4";
+        let found = ["/var", "/srv/b", "/srv/usb/b", "/srv/nas/b"].map(|path| device(path.as_ref(), mounts));
+        assert_eq!(found, [Some("/dev/a"), Some("/dev/a"), Some("/dev/b"), None]);
     }
 
     #[tokio::test]

@@ -94,6 +94,17 @@ pub struct Total {
 }
 
 impl Kind {
+    /// What users call such files.
+    pub fn title(self) -> &'static str {
+        match self {
+            Kind::Pushed => "pushed images",
+            Kind::Node => "imported images",
+            Kind::Manifest => "manifests",
+            Kind::Setting => "settings",
+            Kind::Audit => "the audit log",
+        }
+    }
+
     /// Whether the SHA-256 of such a file is known before it is read. The file is then a single part.
     pub(super) fn is_addressed(self) -> bool {
         matches!(self, Kind::Pushed | Kind::Node)

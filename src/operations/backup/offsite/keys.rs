@@ -2,6 +2,7 @@
 //!
 //! The key is derived from the private key of the server CA. Every server and every snapshot has that, so no server needs a majority
 //! to agree on it, and whatever opens a snapshot opens its files. A CA rotation replaces it, and the files are sent again.
+//! The cluster keeps the former keys, because only the destination may have the files of a node that is away.
 //!
 //! The names of contents depend only on the cluster, so a purge finds an image under every key.
 
@@ -100,5 +101,5 @@ pub(super) fn scan(file: &Path, key: &ClusterKey) -> anyhow::Result<Option<Scann
         }
     })?;
     let Some(keys) = keys else { return Ok(None) };
-    Ok(Some(Scanned { keys: Keys::new(&uid, &keys.server_ca.key_pem())?, token: keys.server_secret, pushed }))
+    Ok(Some(Scanned { keys: Keys::new(&uid, &keys.backup_secret())?, token: keys.server_secret, pushed }))
 }

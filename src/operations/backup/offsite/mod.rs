@@ -192,15 +192,27 @@ impl Offsite {
     fn files(&self, storage: Arc<dyn Storage>) -> anyhow::Result<Files> {
         let server = self.server()?;
         let cluster = server.identity()?.context("this server has not received the cluster's state yet")?;
-        Ok(Files { storage, keys: Arc::new(Keys::new(&cluster.uid, &server.keys()?.server_ca.key_pem())?) })
+        Ok(Files { storage, keys: Arc::new(Keys::new(&cluster.uid, &server.keys()?.backup_secret())?) })
     }
 
     /// Checks a folder before it is written, and gives it the directory that the nodes expect for the volumes.
     async fn prepare_folder(&self) -> anyhow::Result<()> {
         let Some(folder) = self.options()?.folder().map(|path| Folder(path.to_owned())) else { return Ok(()) };
         let last = record::last_good(self.server()?);
-        folder.prepare(last.is_some_and(|copy| copy.path.parent() == Some(folder.0.as_path()))).await?;
+        let was_used = last.is_some_and(|copy| copy.path.parent() == Some(folder.0.as_path()));
+        folder.prepare(was_used && !self.has_left_own_disk().await).await?;
         coracle_tasks::spawn_blocking(move || crate::snapshots::make_dir(&folder.repository())).await?
+    }
+
+    /// The configured folder, if it would be lost together with this server.
+    async fn folder_on_own_disk(&self) -> Option<PathBuf> {
+        let (folder, data_dir) = (Folder(self.configured.folder()?.to_owned()), self.contents.data_dir.clone());
+        coracle_tasks::spawn_blocking(move || folder.is_on_own_disk(&data_dir).then_some(folder.0)).await.ok()?
+    }
+
+    /// Whether the last copy went to this server's own disk, and the next will not. The earlier copies are then hidden, not gone.
+    async fn has_left_own_disk(&self) -> bool {
+        self.server.as_ref().is_some_and(record::is_on_own_disk) && self.folder_on_own_disk().await.is_none()
     }
 
     /// Deletes the files that no point needs any more.

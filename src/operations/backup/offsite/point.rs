@@ -13,8 +13,9 @@ use futures::{StreamExt, TryStreamExt};
 use super::Offsite;
 use super::collection::Companion;
 use super::files::{Files, Stream};
-use super::index::{File, Index, Kind};
+use super::index::{File, Index, Kind, Total};
 use super::keys::Keys;
+use super::storage::Storage;
 use crate::snapshots::make_dir;
 
 /// The newest indexes that [`Offsite::node_files`] reads.
@@ -58,7 +59,7 @@ impl Point {
         let (present, mut checked) = (self.files.present().await?, Checked::default());
         for file in &self.index.files {
             checked.files += 1;
-            if !file.parts.iter().all(|part| self.files.has(&present, file, part)) {
+            if !self.files.has_all(&present, file) {
                 checked.faults.push(format!("{}: it is missing or truncated", file.name));
                 continue;
             }
@@ -78,6 +79,18 @@ impl Point {
             }
         }
         Ok(checked)
+    }
+
+    /// A sentence for each kind of which the destination lacks files. The index was written before their upload failed.
+    ///
+    /// # Errors
+    /// The destination cannot be listed.
+    pub async fn gaps(&self) -> anyhow::Result<Vec<String>> {
+        let present = self.files.present().await?;
+        let mut missing = Index { files: self.index.files.clone(), ..Index::default() };
+        missing.files.retain(|file| !self.files.has_all(&present, file));
+        let explain = |(kind, total): (Kind, Total)| format!("{} of the files of {}", total.files, kind.title());
+        Ok(missing.totals().into_iter().map(explain).collect())
     }
 
     /// Writes the files of a kind below `root`, except those that exist. It can be repeated after an interruption.
@@ -112,7 +125,7 @@ impl Point {
             make_dir(dir)?;
             let _grant = coracle_common::room::grant(&unfinished, file.size()).await?;
             let (mut partial, mut pieces) =
-                (PartialFile::create_async(&unfinished, None).await?, self.files.read(file));
+                (PartialFile::create_async(&unfinished, None).await?.without_hash(), self.files.read(file));
             while let Some(piece) = pieces.try_next().await? {
                 partial = partial.append_async(piece).await?;
             }
@@ -138,8 +151,8 @@ impl Offsite {
         // The index of a running or failed upload may list files that do not exist.
         let copies: HashSet<String> = files.storage.objects("").await?.into_iter().map(|object| object.name).collect();
         let mut indexes: Vec<_> = objects.iter().filter_map(|object| Companion::parse(&object.name)).collect();
-        let former = self.former_files()?;
-        let reader = |key: Option<&str>| former.iter().chain([&files]).find(|it| key == Some(it.keys.id.as_str()));
+        let readers = self.under_every_key(&files.storage)?;
+        let reader = |key: Option<&str>| readers.iter().find(|it| key == Some(it.keys.id.as_str()));
         indexes.retain(|it| reader(it.key).is_some() && copies.contains(it.copy));
         indexes.truncate(MAX_INDEXES);
         let (mut names, mut found) = (HashSet::new(), Vec::new());
@@ -157,26 +170,34 @@ impl Offsite {
     /// # Errors
     /// The settings are invalid.
     pub async fn read(&self, file: &File) -> anyhow::Result<Stream> {
-        // Under the present key, its upload may be unfinished.
-        if let Some(stream) = Box::pin(self.read_former(file)).await {
-            return Ok(stream);
+        self.read_at(self.storage()?, file).await
+    }
+
+    /// The same, unless the destination lacks the file or cannot be read.
+    pub async fn read_if_present(&self, file: &File) -> Option<Stream> {
+        begin(self.read(file).await.ok()?).await.ok()
+    }
+
+    /// After a CA rotation, a file may be whole under any one of the keys.
+    async fn read_at(&self, storage: Arc<dyn Storage>, file: &File) -> anyhow::Result<Stream> {
+        let readers = self.under_every_key(&storage)?;
+        if readers.len() > 1 {
+            for reader in &readers {
+                if reader.holds(file).await.unwrap_or(false) {
+                    return Ok(reader.read(file));
+                }
+            }
         }
-        Ok(self.files(self.storage()?)?.read(file))
+        Ok(self.files(storage)?.read(file))
     }
 
-    /// The same, if the destination has the file under the key that a running CA rotation replaces.
-    pub async fn read_former(&self, file: &File) -> Option<Stream> {
-        let mut stream = self.former_files().ok()??.read(file);
-        let first = stream.try_next().await.ok()?;
-        Some(futures::stream::iter(first.map(Ok)).chain(stream).boxed())
-    }
-
-    /// The files under the other CA of a rotation. The cluster forgets that CA when the rotation ends.
-    fn former_files(&self) -> anyhow::Result<Option<Files>> {
+    /// The present key comes first.
+    fn under_every_key(&self, storage: &Arc<dyn Storage>) -> anyhow::Result<Vec<Files>> {
         let server = self.server()?;
-        let (Some(other), Some(cluster)) = (server.keys()?.other, server.identity()?) else { return Ok(None) };
-        let keys = Arc::new(Keys::new(&cluster.uid, &other.server_ca.key_pem())?);
-        Ok(Some(Files { storage: self.storage()?, keys }))
+        let cluster = server.identity()?.context("this server has not received the cluster's state yet")?;
+        let files =
+            |secret: &String| Ok(Files { storage: storage.clone(), keys: Arc::new(Keys::new(&cluster.uid, secret)?) });
+        server.keys()?.backup_secrets().iter().map(files).collect()
     }
 
     /// A file of the registry, from the directory of the snapshots or else from the destination.
@@ -186,13 +207,18 @@ impl Offsite {
     pub async fn pushed_file(&self, name: &str, size: u64) -> anyhow::Result<Option<Stream>> {
         let mut outcome = Ok(None);
         for storage in self.places() {
-            let mut stream = self.files(storage?)?.read(&File::pushed(name, size));
-            match stream.try_next().await {
-                Ok(first) => return Ok(Some(futures::stream::iter(first.map(Ok)).chain(stream).boxed())),
+            match begin(self.read_at(storage?, &File::pushed(name, size)).await?).await {
+                Ok(stream) => return Ok(Some(stream)),
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => outcome = Err(error.into()),
             }
         }
         outcome
     }
+}
+
+/// Reads the first piece, so that a file that is missing fails here.
+async fn begin(mut stream: Stream) -> std::io::Result<Stream> {
+    let first = stream.try_next().await?;
+    Ok(futures::stream::iter(first.map(Ok)).chain(stream).boxed())
 }

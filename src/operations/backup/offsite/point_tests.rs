@@ -9,8 +9,8 @@ use anyhow::ensure;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::contents::Contents;
-use super::files::{FILES, Files, PIECE};
+use super::contents::{Contents, Offers, Source};
+use super::files::{FILES, Files, PIECE, Stream};
 use super::folder::Folder;
 use super::index::{File, Index, Kind};
 use super::keys::Keys;
@@ -230,6 +230,7 @@ async fn a_bad_file_is_named_and_stops_no_other_and_damage_is_found() {
     let stored = site.files().store(&copy(1, 1), &site.index(1), &site.contents, &[]).await.unwrap();
     assert_eq!(stored.failures.iter().map(|(file, _)| &file.name).collect::<Vec<_>>(), [&bad]);
     assert_eq!(site.faults(&copy(1, 1)).await, [format!("{bad}: it is missing or truncated")]);
+    assert_eq!(site.point(&copy(1, 1)).await.gaps().await.unwrap(), ["1 of the files of pushed images"]);
     let (piece, size) = site.files().present().await.unwrap().into_iter().next().unwrap();
     site.files().storage.write(&piece, vec![0; size as usize]).await.unwrap();
     assert!(site.faults(&copy(1, 1)).await[1].contains("damaged"));
@@ -287,4 +288,51 @@ async fn an_upload_waits_for_a_collection_that_has_not_seen_its_index() {
     };
     tokio::join!(site.back_up(&files, 2, 2), collection).0.unwrap();
     assert_eq!(site.faults(&copy(2, 2)).await, [""; 0]);
+}
+
+/// A node that sends these contents, one for each request.
+struct Node(Mutex<Vec<Vec<u8>>>);
+
+#[async_trait::async_trait]
+impl Source for Node {
+    async fn offers(&self, _: &[File]) -> Offers {
+        Offers::default()
+    }
+
+    async fn open(&self, _: &File) -> std::io::Result<Stream> {
+        let content = self.0.lock().remove(0);
+        Ok(Box::pin(futures::stream::iter([Ok(Bytes::from(content))])))
+    }
+}
+
+#[tokio::test]
+async fn a_node_cannot_damage_a_layer_that_another_has_sent() {
+    let (site, good) = (Site::new().await, vec![7; PIECE as usize + 1]);
+    let bad = [&[8], &good[1..]].concat();
+    for (second, sent) in [(1, [&good, &good]), (2, [&bad, &bad]), (3, [&good, &bad])] {
+        let layer = File::of_node(format!("a{second}/layer"), sha256(&good), PIECE + 1, "");
+        let images = [(layer.name.clone(), vec!["app:1".to_owned()])].into();
+        let index = Index { files: vec![layer], ..Index::default() };
+        let node = Arc::new(Node(Mutex::new(sent.map(Vec::clone).into())));
+        let (files, contents) =
+            (site.connect(usize::MAX, true).0, Contents { source: Some(node), ..Contents::default() });
+        let failures = files.store(&copy(1, second), &index, &contents, &[]).await.unwrap().failures;
+        let lacks = super::upload::describe_failures(&failures, &coracle_registry::Inventory::default(), &images);
+        assert_eq!(lacks.concat(), if second == 1 { "" } else { "app:1: its content does not match its checksum" });
+        assert_eq!(site.faults(&copy(1, 1)).await, [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn a_file_stays_under_its_former_key_until_it_has_been_sent_again() {
+    let mut site = Site::new().await;
+    let name = site.push(b"only copy");
+    let former = site.files();
+    site.back_up(&former, 1, 1).await.unwrap();
+    site.secret = "rotated";
+    for (second, content, is_kept) in [(2, b"lost copy", true), (3, b"only copy", false)] {
+        site.write(&name, content);
+        site.back_up(&site.files(), 1, second).await.unwrap();
+        assert_eq!(former.holds(&site.pushed[0]).await.unwrap(), is_kept);
+    }
 }

@@ -34,7 +34,9 @@ pub(super) struct Record {
     pub(super) last_in_folder: Option<Snapshot>,
     /// The point from which `coracle recover` has brought this server back, until it has taken one itself.
     pub(super) recovered_from: Option<Snapshot>,
-    /// What the last good copy lacks.
+    /// The folder of the last good copy, or else of the first one, if it is on this server's own disk.
+    pub(super) on_own_disk: Option<PathBuf>,
+    /// What the last good copy lacks, or else the point of the recovery.
     pub(super) omitted: Vec<String>,
     /// What it may lack until an upgrade has ended.
     pub(super) advice: Vec<String>,
@@ -57,22 +59,29 @@ fn path(server: &Server) -> PathBuf {
     server.cluster_key.path().with_file_name(FILE)
 }
 
-/// Records that the stopped server in this directory replaces a lost cluster, from the point with this URL and size.
+/// Records that the stopped server in this directory replaces a lost cluster, from the point with this URL and size,
+/// which lacks what is `omitted`.
 ///
 /// # Errors
 /// The record cannot be written.
-pub fn note_recovery(data_dir: &Path, origin: &str, size: u64) -> std::io::Result<()> {
+pub fn note_recovery(data_dir: &Path, origin: &str, size: u64, omitted: Vec<String>) -> std::io::Result<()> {
     let path = PathBuf::from(origin);
     // A copy that was renamed belongs to no history.
     let Some(name) = path.file_name().and_then(|name| CopyName::parse(name.to_str()?)) else { return Ok(()) };
     let point = Snapshot { name: name.snapshot_name(), path, size, created: name.created.to_string() };
-    let record = Record { since: Timestamp::now(), recovered_from: Some(point), ..Record::default() };
+    let omitted = super::upload::abridged(omitted);
+    let record = Record { since: Timestamp::now(), recovered_from: Some(point), omitted, ..Record::default() };
     coracle_common::files::write_durably(&data_dir.join("server").join(FILE), &encode(record), 0o600)
 }
 
 /// Whether this server has replaced a lost cluster, and has not uploaded since. Blocks.
 pub(super) fn is_recovered(server: &Server) -> bool {
     read(&path(server)).is_some_and(|record| record.recovered_from.is_some())
+}
+
+/// See [`Record::on_own_disk`]. Blocks.
+pub(super) fn is_on_own_disk(server: &Server) -> bool {
+    read(&path(server)).is_some_and(|record| record.on_own_disk.is_some())
 }
 
 fn read(path: &Path) -> Option<Record> {
@@ -112,7 +121,7 @@ pub(super) async fn update(server: &Server, change: impl FnOnce(&mut Record) + S
     updated.await.unwrap_or_default()
 }
 
-pub(super) async fn note_upload(server: &Server, uploaded: &anyhow::Result<Uploaded>) {
+pub(super) async fn note_upload(server: &Server, uploaded: &anyhow::Result<Uploaded>, on_own_disk: Option<PathBuf>) {
     let uploaded = uploaded.as_ref().cloned().map_err(one_line);
     match &uploaded {
         Ok(Uploaded { copy, omitted, .. }) => {
@@ -124,6 +133,7 @@ pub(super) async fn note_upload(server: &Server, uploaded: &anyhow::Result<Uploa
         Ok(Uploaded { copy, omitted, advice, .. }) => {
             (record.last_good, record.omitted, record.advice, record.failure) = (Some(copy), omitted, advice, None);
             record.recovered_from = None;
+            record.on_own_disk = on_own_disk;
         }
         Err(failure) => record.failure = Some(failure),
     })
@@ -202,6 +212,13 @@ impl Record {
             )
             .with_severity(Severity::Critical));
         }
+        if let Some(folder) = &self.on_own_disk {
+            // Whoever has set only volume-backup has not asked for a protection of the whole machine.
+            let severity = if folder.ends_with(IN_REPOSITORY) { Severity::Advice } else { Severity::Warning };
+            let what = format!("{} is on the own disk of server {server}, and is lost with it", folder.display());
+            let remedy = "mount another disk or a network share there, and run `coracle backup` on that server";
+            problems.push(Finding::coded(Code::OffsiteSameDisk, what, remedy).with_severity(severity));
+        }
         if !self.omitted.is_empty() {
             problems.push(Finding::coded(
                 Code::OffsiteIncomplete,
@@ -270,6 +287,23 @@ mod tests {
         let record = Record { collection_refusal: Some("AccessDenied".into()), ..Record::default() };
         let findings = record.view("n1", Timestamp::now()).problems;
         assert_eq!(Vec::from_iter(findings.iter().map(Finding::is_problem)), [false]);
+    }
+
+    #[test]
+    fn a_destination_on_the_own_disk_is_a_problem_if_it_was_named() {
+        for (folder, is_problem) in [("/srv/backups", true), ("/srv/backups/recovery-points", false)] {
+            let record = Record { on_own_disk: Some(folder.into()), ..Record::default() };
+            let findings = record.view("n1", Timestamp::now()).problems;
+            assert_eq!(Vec::from_iter(findings.iter().map(Finding::is_problem)), [is_problem]);
+        }
+    }
+
+    #[test]
+    fn the_gaps_of_the_point_of_a_recovery_are_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        note_recovery(dir.path(), "/nas/s-n1-1.aaaaaaaa-00000001.sealed", 1, vec!["an image".into()]).unwrap();
+        let view = read(&dir.path().join("server").join(FILE)).unwrap().view("n1", Timestamp::now());
+        assert_eq!(view.problems[0].code, Code::OffsiteIncomplete);
     }
 
     #[test]

@@ -53,8 +53,12 @@ pub(super) fn listing(document: &str) -> Option<String> {
     let objects = document.split("<Contents>").skip(1).filter_map(|rest| Some(rest.split_once("</Contents>")?.0));
     let objects = objects.filter(|object| field(object, "Key").is_some_and(is_valid));
     let objects: String = objects.flat_map(|object| ["<Contents>", object, "</Contents>"]).collect();
+    let folders = document.split("<CommonPrefixes>").skip(1).filter_map(|rest| field(rest, "Prefix"));
+    let folders = folders.filter(|folder| is_valid(folder));
+    let folders: String =
+        folders.flat_map(|it| ["<CommonPrefixes><Prefix>", it, "</Prefix></CommonPrefixes>"]).collect();
     Some(format!(
-        "<ListBucketResult>{objects}<NextContinuationToken>{token}</NextContinuationToken></ListBucketResult>"
+        "<ListBucketResult>{objects}{folders}<NextContinuationToken>{token}</NextContinuationToken></ListBucketResult>"
     ))
 }
 

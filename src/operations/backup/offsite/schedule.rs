@@ -1,7 +1,6 @@
 //! The task that uploads scheduled snapshots. It is separate from the one that writes them, so that storage that hangs delays no
 //! local snapshot.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -11,9 +10,8 @@ use coracle_common::findings::{Code, Finding, Severity};
 use jiff::Timestamp;
 use tokio::sync::watch;
 
-use super::folder::Folder;
 use super::options::{Key, Options, PASSPHRASE};
-use super::record::one_line;
+use super::record::{Record, one_line};
 use super::{Offsite, catalog, record, seal};
 use crate::retention::{self, Policy};
 use crate::snapshots::Task;
@@ -48,19 +46,6 @@ fn token_finding(offsite: &Offsite) -> Option<Finding> {
     Some(Finding::coded(Code::OffsiteWithoutKey, what, remedy).with_severity(Severity::Advice))
 }
 
-/// A folder that the user has named, and that would be lost together with this server's disk.
-async fn disk_finding(offsite: &Offsite) -> Option<Finding> {
-    let (folder, data_dir) = (Folder(offsite.configured.folder()?.to_owned()), offsite.contents.data_dir.clone());
-    if folder.enclosing_repository().is_some() {
-        return None;
-    }
-    let what = format!("{} is on the file system of the data directory, and is lost with it", folder.0.display());
-    let is_same = move || Some(folder.0.metadata().ok()?.dev() == data_dir.metadata().ok()?.dev());
-    let finding =
-        Finding::coded(Code::OffsiteSameDisk, what, "mount another disk or a network share there, and restart");
-    coracle_tasks::spawn_blocking(is_same).await.ok()??.then(|| finding.with_severity(Severity::Advice))
-}
-
 /// Uploads each file that `scheduled` announces, or a new snapshot in place of one that failed; returns at once if uploads are disabled.
 pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<Option<PathBuf>>) {
     let Task { server, settings, offsite, .. } = task;
@@ -87,11 +72,22 @@ pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<Option<PathB
     // A machine that was off at the scheduled time, or restarted with corrected settings, does not wait for the next one.
     let mut is_pending = record.next_due().is_some_and(|(due, _)| due < Timestamp::now() || record.failure.is_some());
     Box::pin(note_warnings(task)).await;
+    if record.last_good.is_none() {
+        let on_own_disk = offsite.folder_on_own_disk().await;
+        // A command may have taken the first point meanwhile.
+        let note = move |record: &mut Record| {
+            if record.last_good.is_none() {
+                record.on_own_disk = on_own_disk;
+            }
+        };
+        record::update(server, note).await;
+    }
+    is_pending |= record.next_due().is_some() && offsite.has_left_own_disk().await;
     if !server.is_drill()
         && options.folder().is_some()
         && let Err(error) = offsite.prepare_folder().await
     {
-        record::note_upload(server, &Err(error)).await;
+        record::note_upload(server, &Err(error), None).await;
         is_pending = true;
     }
     if !is_pending && record.next_due().is_some() {
@@ -134,11 +130,10 @@ pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<Option<PathB
     }
 }
 
-/// It is repeated after each upload, because a share may have been unmounted or the token replaced.
+/// It is repeated after each upload, because the token may have been replaced.
 async fn note_warnings(Task { server, settings, offsite, .. }: &Task) {
     let mut all = warnings(&settings.s3);
     all.extend(token_finding(offsite));
-    all.extend(disk_finding(offsite).await);
     record::update(server, move |record| record.warnings = all).await;
 }
 

@@ -217,7 +217,8 @@ impl Offsite {
                     return Ok((Arc::new(folder), found));
                 }
             }
-            if let Some(other) = neighbour_with_copies(path).await {
+            let open = |path: &Path| Some(Arc::new(Folder(path.to_owned())) as Arc<dyn Storage>);
+            if let Some(other) = neighbour_with_copies(&path, &open).await {
                 bail!("{source} holds no sealed snapshots of Coracle, but {} does", other.display());
             }
             bail!("{source} holds no sealed snapshots of Coracle; check that it is mounted, or name a snapshot file");
@@ -238,28 +239,33 @@ impl Offsite {
         if let Some(found) = choose(storage.as_ref(), name).await? {
             return Ok((storage, found));
         }
-        if name.is_empty() {
-            bail!("{source} holds no snapshots of Coracle");
-        }
         // A folder without its final slash, or else an object under a name of the user's choice.
-        let inner = open(path)?;
-        let found = choose(inner.as_ref(), "").await?;
-        Ok(found.map_or_else(|| (storage, name.to_owned()), |found| (inner, found)))
+        if !name.is_empty() {
+            let inner = open(path)?;
+            if let Some(found) = choose(inner.as_ref(), "").await? {
+                return Ok((inner, found));
+            }
+            if storage.objects(name).await?.iter().any(|object| object.name == name) {
+                return Ok((storage, name.to_owned()));
+            }
+        }
+        let other = neighbour_with_copies(path.as_ref(), &|path| open(path.to_str()?).ok()).await;
+        let hint = other.map(|other| format!(", but {SCHEME}{bucket}/{} does", other.display())).unwrap_or_default();
+        bail!("{source} holds no snapshots of Coracle{hint}")
     }
 }
 
+/// Opens a folder by its path.
+type Opener<'a> = &'a (dyn Fn(&Path) -> Option<Arc<dyn Storage>> + Sync);
+
 /// The parent or a child of a folder that holds copies, for a path that is one level off.
-async fn neighbour_with_copies(folder: PathBuf) -> Option<PathBuf> {
+async fn neighbour_with_copies(folder: &Path, open: Opener<'_>) -> Option<PathBuf> {
     const MAX_CHILDREN: usize = 100;
-    let neighbours = coracle_tasks::spawn_blocking(move || {
-        let children = std::fs::read_dir(&folder).into_iter().flatten().flatten().map(|entry| entry.path());
-        let children = children.take(MAX_CHILDREN).filter(|child| child.is_dir());
-        Vec::from_iter(folder.parent().map(Path::to_owned).into_iter().chain(children))
-    });
-    for path in neighbours.await.ok()? {
-        for folder in [path.clone(), path.join(IN_REPOSITORY)].map(Folder) {
-            let storage: &dyn Storage = &folder;
-            if storage.list("").await.is_ok_and(|copies| !copies.is_empty()) {
+    let mut neighbours = Vec::from_iter(folder.parent().map(Path::to_owned));
+    neighbours.extend(open(folder)?.folders().await.iter().take(MAX_CHILDREN).map(|name| folder.join(name)));
+    for path in neighbours {
+        for inner in [path.clone(), path.join(IN_REPOSITORY)] {
+            if open(&inner)?.list("").await.is_ok_and(|copies| !copies.is_empty()) {
                 return Some(path);
             }
         }

@@ -55,6 +55,11 @@ pub(super) trait Storage: Send + Sync {
     /// The objects whose names begin with `prefix` and have no further slash.
     async fn objects(&self, prefix: &str) -> anyhow::Result<Vec<Object>>;
 
+    /// The names of the first folders in it, as far as they can be listed.
+    async fn folders(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// An object that does not exist is no error.
     async fn delete(&self, name: &str) -> anyhow::Result<()>;
 

@@ -19,6 +19,7 @@ use super::index::{File, Index, Kind, Total};
 use super::keys::{self, Scanned};
 use super::name::CopyName;
 use super::source::Staging;
+use super::storage::is_denied;
 use super::{Offsite, record, seal};
 use crate::snapshots;
 
@@ -50,7 +51,7 @@ pub struct Uploaded {
     /// Whether the token opens it, and not a passphrase.
     #[serde(default)]
     pub is_sealed_with_token: bool,
-    /// What its index lists.
+    /// The files that the destination has of it.
     #[serde(default)]
     pub totals: BTreeMap<Kind, Total>,
 }
@@ -92,7 +93,7 @@ impl Offsite {
 
     async fn recorded(&self, uploaded: anyhow::Result<Uploaded>) -> anyhow::Result<Uploaded> {
         if self.is_regular() {
-            record::note_upload(self.server()?, &uploaded).await;
+            record::note_upload(self.server()?, &uploaded, self.folder_on_own_disk().await).await;
         }
         uploaded
     }
@@ -142,7 +143,7 @@ impl Offsite {
         Ok(Uploaded { copy, omitted, advice, is_sealed_with_token: secret.is_token, totals })
     }
 
-    /// Returns the index, with every failure among its omissions.
+    /// Returns the index, with every file that has failed among its omissions instead of its files.
     async fn send_files(&self, files: &Files, name: &CopyName, pushed: &Inventory) -> anyhow::Result<Index> {
         let (contents, keys, path) = (self.contents.clone(), files.keys.clone(), self.contents.data_dir.join(SENT));
         let read = coracle_tasks::spawn_blocking(move || {
@@ -152,6 +153,7 @@ impl Offsite {
         let (mut index, sent) = read.await?;
         (index.created, index.server) = (name.created, self.server()?.name.clone());
         index.files.extend(pushed.files().map(|(name, size)| File::pushed(name, size)));
+        let mut imported = BTreeMap::new();
         if let Some(source) = &self.contents.source {
             let previous = match &sent {
                 Some(sent) => sent.files.iter().filter(|file| file.kind == Kind::Node).cloned().collect(),
@@ -161,6 +163,7 @@ impl Offsite {
             index.files.extend(offers.files);
             index.omitted.extend(offers.omitted);
             index.advice = offers.advice;
+            imported = offers.images;
         }
         let (place, now) = (files.storage.url(&files.index_name("")), Timestamp::now());
         let sent = sent.filter(|sent| sent.place == place && now.duration_since(sent.confirmed).abs() < BLIND_TRUST);
@@ -169,12 +172,13 @@ impl Offsite {
             Ok(stored) => stored,
             Err(error) => {
                 index.omitted.push(format!("everything except the snapshot: {error:#}"));
+                index.files.clear();
                 return Ok(index);
             }
         };
         let confirmed = sent.filter(|_| stored.is_blind).map_or(now, |sent| sent.confirmed);
-        let is_stored = |file: &&File| stored.failures.iter().all(|(failed, _)| failed != *file);
-        let sent = Sent { place, confirmed, files: index.files.iter().filter(is_stored).cloned().collect() };
+        index.files.retain(|file| stored.failures.iter().all(|(failed, _)| failed != file));
+        let sent = Sent { place, confirmed, files: index.files.clone() };
         let bytes = serde_json::to_vec(&sent)?;
         if self.is_regular()
             && let Err(error) =
@@ -182,13 +186,10 @@ impl Offsite {
         {
             tracing::warn!(%error, "failed to save the list of uploaded files");
         }
-        index.omitted.extend(self.describe_failures(stored.failures));
-        Ok(index)
-    }
-
-    fn describe_failures(&self, mut failures: Vec<(File, String)>) -> Vec<String> {
+        let mut failures = stored.failures;
         failures.retain(|(file, _)| !self.contents.is_witness || file.kind != Kind::Pushed);
-        failures.into_iter().map(|(file, cause)| format!("{}: {cause}", file.name)).collect()
+        index.omitted.extend(describe_failures(&failures, pushed, &imported));
+        Ok(index)
     }
 
     /// Copies the pushed images of a snapshot beside it, unless it lies in the data directory. Returns what could not be copied.
@@ -231,7 +232,7 @@ impl Offsite {
         if let Err(error) = files.erase(&purged).await.and(files.collect(&index.server, None).await) {
             tracing::warn!(error = format!("{error:#}"), "failed to delete old images beside the snapshots");
         }
-        Ok(self.describe_failures(failures))
+        Ok(describe_failures(&failures, &scanned.pushed, &BTreeMap::new()))
     }
 
     /// The files of the images that have been purged, as this server knows them now.
@@ -240,19 +241,24 @@ impl Offsite {
         Ok(coracle_tasks::spawn_blocking(move || Inventory::of(&store)).await??.purged())
     }
 
-    /// Erases the purged images at the destination and beside this server's snapshots.
+    /// Erases the purged images at the destination and beside this server's snapshots. Returns the place where that is forbidden, as
+    /// it is to a key that may only write.
     ///
     /// # Errors
-    /// One of them cannot be listed or changed.
-    pub async fn erase_purged(&self) -> anyhow::Result<()> {
+    /// One of them cannot be listed or changed for another reason.
+    pub async fn erase_purged(&self) -> anyhow::Result<Option<String>> {
         if self.server()?.is_drill() {
-            return Ok(());
+            return Ok(None);
         }
-        let purged = self.purged().await?;
+        let (purged, mut forbidden) = (self.purged().await?, None);
         for storage in self.places() {
-            self.files(storage?)?.erase(&purged).await?;
+            let files = self.files(storage?)?;
+            match files.erase(&purged).await {
+                Err(error) if is_denied(&error) => forbidden = Some(files.storage.url("")),
+                result => result?,
+            }
         }
-        Ok(())
+        Ok(forbidden)
     }
 }
 
@@ -260,6 +266,22 @@ impl Offsite {
 fn scan(file: &Path, key: &ClusterKey) -> anyhow::Result<Scanned> {
     let replaced = || format!("the cluster key was replaced after {} was written; save a new snapshot", file.display());
     keys::scan(file, key)?.with_context(replaced)
+}
+
+/// One sentence for each image that lacks a file, and for each other file.
+pub(super) fn describe_failures(
+    failures: &[(File, String)],
+    pushed: &Inventory,
+    imported: &BTreeMap<String, Vec<String>>,
+) -> Vec<String> {
+    let mut causes = BTreeMap::new();
+    for (file, cause) in failures {
+        let images = imported.get(&file.name).map_or_else(|| pushed.images_of(&file.name), Vec::as_slice);
+        for name in images.iter().chain(images.is_empty().then_some(&file.name)) {
+            causes.entry(name).or_insert(cause);
+        }
+    }
+    causes.iter().map(|(name, cause)| format!("{name}: {cause}")).collect()
 }
 
 pub(super) fn abridged(mut failures: Vec<String>) -> Vec<String> {

@@ -67,7 +67,7 @@ impl Offsite {
         let Target { endpoint, is_virtual_hosted, bucket, folder, credentials, trust, .. } = Target::new(&options)?;
         ensure!(
             options.get(Key::Sse).or(options.get(Key::SseKmsKeyId)).is_none(),
-            "--volume-backup \"s3\": restic cannot request snapshot-s3-sse; use the bucket's default encryption instead"
+            "volume backups cannot request snapshot-s3-sse; use the bucket's default encryption instead"
         );
         let service = if is_virtual_hosted { endpoint.replacen(&format!("://{bucket}."), "://", 1) } else { endpoint };
         // Without a region, restic asks Amazon for that of the bucket.

@@ -24,7 +24,7 @@ pub struct Report {
 
 pub(super) async fn report(admin: &Admin) -> anyhow::Result<Report> {
     let volumes = of_volumes(admin).await.context("the volumes cannot be read from the store")?;
-    let view = view(newest_of(&uploads(&admin.cluster).await), Record::read(&admin.cluster.node), &volumes);
+    let view = view(&uploads(&admin.cluster).await, Record::read(&admin.cluster.node), &volumes);
     Ok(Report { has_destination: admin.settings.snapshots.s3.is_enabled(), view, volumes })
 }
 
@@ -40,7 +40,7 @@ pub(super) async fn for_status(admin: &Admin, offsite: &[OffsiteView]) -> (Optio
     if offsite.is_empty() {
         return (None, advice(volumes.lacking, coracle_registry::has_images(node.store())));
     }
-    (Some(view(newest_of(offsite), Record::read(node), &volumes)), None)
+    (Some(view(offsite, Record::read(node), &volumes)), None)
 }
 
 pub(super) async fn of_volumes(admin: &Admin) -> Option<Coverage> {
@@ -65,7 +65,10 @@ fn newest_of(views: &[OffsiteView]) -> Option<&OffsiteView> {
     views.iter().filter(|view| view.age_seconds.is_some()).min_by_key(|view| view.age_seconds)
 }
 
-fn view(newest: Option<&OffsiteView>, record: Option<Record>, volumes: &Coverage) -> BackupView {
+fn view(servers: &[OffsiteView], record: Option<Record>, volumes: &Coverage) -> BackupView {
+    let newest = newest_of(servers);
+    // The others may mount the folder from that server.
+    let holder = servers.iter().find(|view| view.problems.iter().any(|finding| finding.code == Code::OffsiteSameDisk));
     let point = newest.and_then(|view| view.last_good.clone());
     let is_gap = |finding: &Finding| finding.code == Code::OffsiteIncomplete && finding.is_problem();
     let is_incomplete = newest.is_some_and(|view| view.problems.iter().any(is_gap));
@@ -89,6 +92,7 @@ fn view(newest: Option<&OffsiteView>, record: Option<Record>, volumes: &Coverage
     BackupView {
         point,
         restorable_to: if is_restorable { oldest } else { None },
+        lost_with: holder.map(|view| view.server.clone()),
         claims: volumes.backed_up,
         claims_without_backup: volumes.lacking,
         proven,
@@ -135,20 +139,20 @@ mod tests {
 
     #[test]
     fn the_cluster_is_restorable_to_its_oldest_part() {
-        let time = |newest: Option<&OffsiteView>, volumes: Coverage| view(newest, None, &volumes).restorable_to;
-        assert_eq!(time(Some(&server()), Coverage::default()), Some(hour(50)));
-        assert_eq!(time(Some(&server()), volumes(40, None)), Some(hour(40)));
-        assert_eq!(time(Some(&server()), volumes(60, None)), Some(hour(50)));
-        assert_eq!(time(None, volumes(60, None)), None);
+        let time = |servers: &[OffsiteView], volumes: Coverage| view(servers, None, &volumes).restorable_to;
+        assert_eq!(time(&[server()], Coverage::default()), Some(hour(50)));
+        assert_eq!(time(&[server()], volumes(40, None)), Some(hour(40)));
+        assert_eq!(time(&[server()], volumes(60, None)), Some(hour(50)));
+        assert_eq!(time(&[], volumes(60, None)), None);
     }
 
     #[test]
     fn a_point_that_is_incomplete_or_has_failed_its_check_is_not_called_restorable() {
         let problems = vec![Finding::coded(Code::OffsiteIncomplete, "it lacks the images", "")];
-        let incomplete = view(Some(&OffsiteView { problems, ..server() }), None, &Coverage::default());
+        let incomplete = view(&[OffsiteView { problems, ..server() }], None, &Coverage::default());
         assert_eq!(incomplete.restorable_to, None);
         let record = Record::default().end(Some(Fault::Failed("gone".into())), hour(51));
-        assert_eq!(view(Some(&server()), Some(record), &Coverage::default()).restorable_to, None);
+        assert_eq!(view(&[server()], Some(record), &Coverage::default()).restorable_to, None);
     }
 
     #[test]
@@ -167,7 +171,7 @@ mod tests {
             (after("a", Some(Fault::Failed("damaged".into()))), Coverage::default(), None, Some("has failed")),
             (after("a", Some(Fault::Unproven("denied".into()))), Coverage::default(), None, Some("denied")),
         ] {
-            let view = view(Some(&server()), Some(record), &volumes);
+            let view = view(&[server()], Some(record), &volumes);
             assert_eq!(view.proven, proven.map(hour), "{view:?}");
             assert_eq!(view.unproven.is_some(), cause.is_some(), "{view:?}");
             assert!(view.unproven.unwrap_or_default().contains(cause.unwrap_or_default()), "{cause:?}");

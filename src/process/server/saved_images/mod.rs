@@ -37,7 +37,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use self::catalog::{Catalog, Reports};
+use self::catalog::{Catalog, NodeCopy, Reports};
 use self::demand::Demand;
 use crate::admin::Admin;
 use crate::own_node::ROLE;
@@ -80,7 +80,7 @@ impl Source for NodeImages {
         let deadline = *self.deadlines.lock().entry(node.to_owned()).or_insert(Instant::now() + TRANSFER_TIMEOUT);
         match reports::layer(&self.admin.links, node, digest, deadline).await {
             // After a CA rotation every file is sent again, also those of a node that is away.
-            Err(error) => Box::pin(self.admin.offsite(Options::default()).read_former(file)).await.ok_or(error),
+            Err(error) => Box::pin(self.admin.offsite(Options::default()).read_if_present(file)).await.ok_or(error),
             content => content,
         }
     }
@@ -104,16 +104,23 @@ impl NodeImages {
         }
         let has_catalog = earlier.is_some();
         let (catalog, omitted) = earlier.unwrap_or_default().renew(&demand, &reports, admin.cluster.node.cluster());
-        let layers = catalog.copies.iter().flat_map(|copy| copy.image.layers.iter().map(|layer| (&copy.node, layer)));
-        let layers = layers.map(|(node, layer)| ((node, &layer.digest, layer.size), layer_file(node, layer)));
-        let mut files: Vec<File> = layers.gather::<BTreeMap<_, _>>().into_values().collect();
+        let (mut layers, mut images) = (BTreeMap::new(), BTreeMap::<String, Vec<String>>::new());
+        for NodeCopy { node, image, .. } in &catalog.copies {
+            for layer in &image.layers {
+                let file = layer_file(node, layer);
+                let name = image.names.first().unwrap_or(&image.id);
+                images.entry(file.name.clone()).or_default().push(format!("{name:?} of node {node}"));
+                layers.insert((file.name.clone(), layer.size), file);
+            }
+        }
+        let mut files: Vec<File> = layers.into_values().collect();
         // An empty catalog is needed to supersede the earlier one.
         if has_catalog || catalog != Catalog::default() {
             files.push(File::of_node(CATALOG, Hasher::new().hex(), 0, serde_json::to_string(&catalog)?));
         }
         let advice = catalog.advice(&demand, &reports);
         admin.saved_images.replace(catalog);
-        Ok(Offers { files, omitted, advice })
+        Ok(Offers { files, images, omitted, advice })
     }
 
     /// The newest one of any server, or else that of this server's last point.
@@ -129,15 +136,20 @@ impl NodeImages {
         }
     }
 
-    /// Only a server's copy of restic is good for every node, and a server without volumes has never needed it.
+    /// Only a server's copy of restic is good for every node. The first backup of a volume may follow this point, so the image is
+    /// pulled before any node has used it.
     async fn pull_restic(&self, restic: &str, reports: &mut Reports) {
         let is_in_use = reports.values().flatten().any(|report| report.has(restic));
         let is_on_server = reports.values().flatten().any(|report| report.is_server && report.has(restic));
-        if !is_in_use || is_on_server {
+        if is_on_server || !(is_in_use || self.admin.settings.volumes.is_enabled()) {
             return;
         }
         let node = &self.admin.cluster.name;
         let Some(Ok(own)) = reports.get_mut(node) else { return };
+        // An external runtime has no store.
+        if own.inventory.store.id.is_empty() {
+            return;
+        }
         match reports::pull(&self.admin.links, node, restic).await {
             Ok(image) => own.images.insert(0, image),
             Err(error) => tracing::warn!(error = error.brief(), "failed to pull the image of restic for the backup"),
