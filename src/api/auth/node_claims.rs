@@ -3,6 +3,8 @@
 //! runs registers its Node again, and the name is then protected as before. But its certificate no longer proves that it is
 //! wanted: it needs a token to get one of a new CA.
 //!
+//! The transaction that gives a name to another machine also revokes the certificates of the previous one.
+//!
 //! After a restore, the name of a node that has not reported yet is also open to a [`Proof::Replacement`]. That node may be alive, so
 //! the tokens that all agents have are not enough.
 //!
@@ -12,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::conditions::find_json;
+use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::failover::is_unseen_since_restore;
 use coracle_apimachinery::json::text;
 use coracle_apimachinery::migration::PENDING;
@@ -22,6 +25,8 @@ use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
 use crate::bootstrap_token::same;
+use crate::pki::revocations::Marker;
+use crate::pki::{ClusterKey, ClusterKeys, record};
 
 /// What the records' keys begin with.
 pub const PREFIX: &str = "/coracle/nodes/";
@@ -31,6 +36,8 @@ pub const RESERVED_FOR: &str = "migration.coracle.io/node-secret-hash";
 pub const REPLACEMENT_GROUP: &str = "system:bootstrappers:coracle:replacements";
 /// So long a machine that was let in may take to register its Node; until then nobody else gets the name.
 const GRACE: Duration = Duration::from_secs(300);
+/// How often a claim is decided, since its records can change meanwhile.
+const ATTEMPTS: usize = 5;
 /// Bounds on the length of a secret, in bytes.
 const LENGTHS: std::ops::RangeInclusive<usize> = 16..=256;
 
@@ -243,16 +250,39 @@ pub fn deleted_message(name: &str) -> String {
     )
 }
 
-/// Claims a node's name for the machine with this secret.
+/// Claims a node's name for the machine with this secret. Returns the marker for its certificates if the claim has drawn one.
 ///
 /// # Errors
 /// 403 when the name is another machine's or `proof` is not enough, 400 for a secret that is none, 503 without a leader.
-pub async fn claim(node: &coracle_raft::Node, name: &str, secret: &str, proof: Proof) -> Result<(), Status> {
+pub async fn claim(
+    node: &coracle_raft::Node,
+    cluster_key: &ClusterKey,
+    name: &str,
+    secret: &str,
+    proof: Proof,
+) -> Result<Option<Marker>, Status> {
     if !LENGTHS.contains(&secret.len()) {
         return Err(Status::bad_request("nodeSecret: expected 16 to 256 characters"));
     }
-    node.read_barrier().await.map_err(unavailable)?;
-    let (store, now) = (node.store(), coracle_apimachinery::clock::timestamp());
+    for _ in 0..ATTEMPTS {
+        node.read_barrier().await.map_err(unavailable)?;
+        let Some((txn, marker)) = plan(node.store(), cluster_key, name, secret, proof)? else { return Ok(None) };
+        if node.txn(txn).await.map_err(unavailable)?.succeeded {
+            return Ok(marker);
+        }
+    }
+    Err(Status::unavailable("the node was changed concurrently; retry"))
+}
+
+/// The transaction of a [`claim`], with its marker; `None` if the claim stands already.
+fn plan(
+    store: &Store,
+    cluster_key: &ClusterKey,
+    name: &str,
+    secret: &str,
+    proof: Proof,
+) -> Result<Option<(Txn, Option<Marker>)>, Status> {
+    let now = coracle_apimachinery::clock::timestamp();
     let forbidden = |why: String| Status::new(StatusCode::FORBIDDEN, "Forbidden", why);
     let (stored, revision) = read(store, name)?.unzip();
     let is_admitted = exists(store, &admission_key(name))?;
@@ -288,7 +318,7 @@ pub async fn claim(node: &coracle_raft::Node, name: &str, secret: &str, proof: P
         revision.unwrap_or(0),
     )?;
     match judge(stored.as_ref(), registration, secret, now) {
-        Verdict::Known if is_admitted => return Ok(()),
+        Verdict::Known if is_admitted => return Ok(None),
         Verdict::Taken if proof != Proof::Restore => {
             // The previous owner may be reporting just now.
             txn.compare.push(Compare::ModRevision { key: node_key(name), equals: replaced.ok_or_else(taken)? });
@@ -297,15 +327,15 @@ pub async fn claim(node: &coracle_raft::Node, name: &str, secret: &str, proof: P
         Verdict::New if stored.is_some() => txn.compare.push(Compare::ModRevision { key: node_key(name), equals: 0 }),
         _ => {}
     }
-    let succeeded = node.txn(txn).await.map_err(unavailable)?.succeeded;
-    // Another request was faster with this very name.
-    if succeeded || secret_hash(store, name)?.is_some_and(|now| same(&now, &hash(secret))) {
-        Ok(())
-    } else if replaced.is_some() {
-        Err(Status::unavailable("the node was changed concurrently; retry"))
-    } else {
-        Err(taken())
+    if stored.is_none_or(|claim| same(&claim.secret, &hash(secret))) {
+        return Ok(Some((txn, None)));
     }
+    let take_over = |keys: &mut ClusterKeys| keys.revocations.take_over(name, keys.generation, now);
+    let (revocation, marker) =
+        record::prepare(store, cluster_key, take_over).map_err(|error| Status::unavailable(explain(&error)))?;
+    txn.compare.extend(revocation.compare);
+    txn.then.extend(revocation.then);
+    Ok(Some((txn, marker)))
 }
 
 /// Ends the admission of a name, as the deletion of its Node does.
@@ -337,6 +367,16 @@ pub async fn migrate(node: &coracle_raft::Node) -> Result<(), Status> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::pki::JoinSecrets;
+
+    async fn start(dir: &std::path::Path) -> (coracle_raft::Node, ClusterKey) {
+        let node = coracle_raft::Node::start(coracle_raft::Options::new(dir)).await.unwrap();
+        let key = ClusterKey::load_or_create(&dir.join("cluster.key")).unwrap();
+        record::create(dir, &node, &key, &JoinSecrets::default(), false, coracle_apimachinery::clock::now())
+            .await
+            .unwrap();
+        (node, key)
+    }
 
     #[test]
     fn a_name_stays_with_its_machine_until_the_node_is_deleted() {
@@ -361,13 +401,16 @@ mod tests {
     async fn the_name_of_a_node_under_k3s_needs_the_secret_that_it_has_announced() {
         const SECRET: &str = "0123456789abcdef";
         let dir = tempfile::tempdir().unwrap();
-        let node = coracle_raft::Node::start(coracle_raft::Options::new(dir.path())).await.unwrap();
-        for (announced, expected) in [(None, Err(403)), (Some("other"), Err(403)), (Some(SECRET), Ok(()))] {
+        let (node, key) = start(dir.path()).await;
+        for (announced, expected) in [(None, Err(403)), (Some("other"), Err(403)), (Some(SECRET), Ok(None))] {
             let annotations = serde_json::json!({PENDING: "true", RESERVED_FOR: announced.map(hash)});
             let value = format!(r#"{{"metadata":{{"annotations":{annotations}}}}}"#).into();
             let then = vec![Op::Put { key: node_key("a1"), value, lease: 0 }];
             node.txn(Txn { then, ..Txn::default() }).await.unwrap();
-            assert_eq!(claim(&node, "a1", SECRET, Proof::Token).await.map_err(|refusal| refusal.code()), expected);
+            assert_eq!(
+                claim(&node, &key, "a1", SECRET, Proof::Token).await.map_err(|refusal| refusal.code()),
+                expected
+            );
         }
         node.shutdown().await;
     }
@@ -375,19 +418,22 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn only_a_replacement_gets_the_name_of_a_node_and_only_until_that_reports_after_a_restore() {
         let dir = tempfile::tempdir().unwrap();
-        let node = coracle_raft::Node::start(coracle_raft::Options::new(dir.path())).await.unwrap();
-        claim(&node, "a1", "the first machine's", Proof::Token).await.unwrap();
+        let (node, key) = start(dir.path()).await;
+        claim(&node, &key, "a1", "the first machine's", Proof::Token).await.unwrap();
         for (reason, proof, expected) in [
             ("KubeletReady", Proof::Replacement, Err(403)),
             ("NodeStatusUnknown", Proof::Replacement, Err(403)),
             ("NotSeenSinceRestore", Proof::Token, Err(403)),
-            ("NotSeenSinceRestore", Proof::Replacement, Ok(())),
+            ("NotSeenSinceRestore", Proof::Replacement, Ok(true)),
         ] {
             let object = serde_json::json!({"status": {"conditions": [{"type": "Ready", "reason": reason}]}});
             let then = vec![Op::Put { key: node_key("a1"), value: object.to_string().into(), lease: 0 }];
             node.txn(Txn { then, ..Txn::default() }).await.unwrap();
-            let claimed = claim(&node, "a1", "another machine's", proof).await;
-            assert_eq!(claimed.map_err(|refusal| refusal.code()), expected, "{reason} {proof:?}");
+            let claimed = claim(&node, &key, "a1", "another machine's", proof).await;
+            let revocations = record::load(node.store(), &key).unwrap().unwrap().revocations;
+            assert_eq!(claimed.as_ref().ok().copied().flatten(), revocations.marker("system:node:a1"));
+            let has_marker = claimed.map(|marker| marker.is_some());
+            assert_eq!(has_marker.map_err(|refusal| refusal.code()), expected, "{reason} {proof:?}");
         }
         node.shutdown().await;
     }
@@ -396,12 +442,12 @@ mod tests {
     async fn the_secret_readmits_only_a_machine_that_is_still_wanted() {
         const SECRET: &str = "0123456789abcdef";
         let dir = tempfile::tempdir().unwrap();
-        let node = coracle_raft::Node::start(coracle_raft::Options::new(dir.path())).await.unwrap();
+        let (node, key) = start(dir.path()).await;
         let code = |secret, generations| {
             check_rejoin(node.store(), "a1", secret, generations).map_or_else(|no| no.code(), |()| 200)
         };
         assert_eq!(code(SECRET, 0..=0), 401);
-        claim(&node, "a1", SECRET, Proof::Token).await.unwrap();
+        claim(&node, &key, "a1", SECRET, Proof::Token).await.unwrap();
         assert_eq!([code(SECRET, 0..=0), code("wrong", 0..=0), code(SECRET, 0..=1)], [200, 401, 403]);
         let then = vec![Op::Put { key: node_key("a1"), value: "{}".into(), lease: 0 }];
         node.txn(Txn { then, ..Txn::default() }).await.unwrap();
@@ -418,7 +464,7 @@ mod tests {
     async fn a_node_of_an_earlier_version_counts_as_deleted_only_after_a_deletion() {
         const SECRET: &str = "0123456789abcdef";
         let dir = tempfile::tempdir().unwrap();
-        let node = coracle_raft::Node::start(coracle_raft::Options::new(dir.path())).await.unwrap();
+        let (node, key) = start(dir.path()).await;
         let earlier = format!(r#"{{"secret":"{}","at":"2026-01-01T00:00:00Z"}}"#, hash(SECRET));
         let put = |key: Bytes, value: String| Op::Put { key, value: value.into(), lease: 0 };
         let then = vec![put(format!("{PREFIX}a1").into(), earlier), put(node_key("a1"), "{}".into())];
@@ -430,11 +476,11 @@ mod tests {
         release(&node, "a1").await.unwrap();
         migrate(&node).await.unwrap();
         assert!(deleted());
-        assert_eq!(claim(&node, "a1", SECRET, Proof::Certificate).await.unwrap_err().code(), 403);
-        claim(&node, "a1", SECRET, Proof::Token).await.unwrap();
+        assert_eq!(claim(&node, &key, "a1", SECRET, Proof::Certificate).await.unwrap_err().code(), 403);
+        claim(&node, &key, "a1", SECRET, Proof::Token).await.unwrap();
         assert!(!deleted());
-        assert_eq!(claim(&node, "a1", "another machine's", Proof::Token).await.unwrap_err().code(), 403);
-        claim(&node, "a1", "another machine's", Proof::Restore).await.unwrap();
+        assert_eq!(claim(&node, &key, "a1", "another machine's", Proof::Token).await.unwrap_err().code(), 403);
+        claim(&node, &key, "a1", "another machine's", Proof::Restore).await.unwrap();
         node.shutdown().await;
     }
 }

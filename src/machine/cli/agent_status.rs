@@ -192,7 +192,7 @@ fn problems(view: &AgentView) -> Vec<Finding> {
         ),
         Some(_) if is_refused => add(
             Code::NodeCertificateRefused,
-            "the servers refuse this node's certificate: the node was revoked, or the clocks differ by days",
+            "the servers refuse this node's certificate: the node was revoked or replaced, or the clocks differ by days",
             "check the clocks; on a revoked machine, run `coracle uninstall` and join again with a valid --token",
         ),
         Some(_) => {}

@@ -54,7 +54,7 @@ async fn attempt(cluster: &Cluster, settings: &Settings) -> anyhow::Result<()> {
     match tokio::time::timeout(CLAIM_TIMEOUT + cluster.node.network_slack(), claimed).await {
         Ok(Err(status)) if status.code() == 403 => anyhow::bail!("{}", status.message()),
         Ok(Err(status)) => tracing::warn!(error = status.message(), "the name of the node was not confirmed"),
-        Ok(Ok(())) => match std::fs::remove_file(restored_path(data_dir)) {
+        Ok(Ok(_)) => match std::fs::remove_file(restored_path(data_dir)) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             removed => removed.with_context(|| format!("remove {}", restored_path(data_dir).display()))?,
         },

@@ -14,6 +14,7 @@ use coracle_apimachinery::clock;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apiserver::ApiServer;
 use coracle_auth::Identity;
+use coracle_auth::pki::revocations::Marker;
 use coracle_auth::pki::{ClusterKeys, LeafRequest, LiveKeys, Usage};
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::findings::{Code, Finding};
@@ -145,7 +146,8 @@ fn other_servers(
     let resolver = Resolver::new(config.resolv_conf.clone());
     let dialer = Dialer::new(&roots(&now), identity, resolver).context("trust the cluster's CA")?;
     generation.follow(now.generation);
-    let state = (dialer.clone(), keys.clone(), generation.clone(), config.node_name.clone(), Some(clock::now()));
+    let issued = Some((clock::now(), basis(&now, &config.node_name)));
+    let state = (dialer.clone(), keys.clone(), generation.clone(), config.node_name.clone(), issued);
     coracle_tasks::spawn(Task::NodeCertificate.until(shutdown).run_with(
         state,
         |(dialer, keys, generation, node, issued)| {
@@ -169,6 +171,11 @@ fn issue(identity: &NodeIdentity, keys: &ClusterKeys, node_name: &str) -> anyhow
     identity.set(chain, &leaf.key_der()).context("use the node's certificate")
 }
 
+/// What a certificate of the node depends on. The marker changes when this server takes over the name of another machine.
+fn basis(keys: &ClusterKeys, node_name: &str) -> (String, Option<Marker>) {
+    (keys.authorities_id(), keys.revocations.marker(&format!("system:node:{node_name}")))
+}
+
 fn roots(keys: &ClusterKeys) -> Vec<CertificateDer<'static>> {
     keys.server_roots().iter().map(|authority| authority.certificate().clone()).collect()
 }
@@ -179,11 +186,14 @@ async fn renew(
     keys: LiveKeys,
     generation: KeyGeneration,
     node_name: String,
-    issued: Option<SystemTime>,
+    issued: Option<(SystemTime, (String, Option<Marker>))>,
 ) {
     let (mut changes, mut steps) = (keys.changes(), clock::steps());
     // After a restart the age of the certificate is unknown, so the first check replaces it.
-    let (mut issued, mut authorities) = (issued.unwrap_or(SystemTime::UNIX_EPOCH), keys.current().authorities_id());
+    let (mut issued, mut known) =
+        issued.unwrap_or_else(|| (SystemTime::UNIX_EPOCH, basis(&keys.current(), &node_name)));
+    // The keys may have changed since the certificate was issued.
+    changes.mark_changed();
     loop {
         tokio::select! {
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
@@ -193,13 +203,13 @@ async fn renew(
         let now = changes.borrow_and_update().clone();
         // A clock that went back makes the age unknown.
         let young = clock::now().duration_since(issued).is_ok_and(|age| age < RENEWAL_INTERVAL);
-        if young && authorities == now.authorities_id() {
+        if young && known == basis(&now, &node_name) {
             continue;
         }
         let renewed = dialer.trust(&roots(&now)).context("trust the cluster's CA");
         match renewed.and_then(|()| issue(dialer.identity(), &now, &node_name)) {
             Ok(()) => {
-                (issued, authorities) = (clock::now(), now.authorities_id());
+                (issued, known) = (clock::now(), basis(&now, &node_name));
                 generation.follow(now.generation);
             }
             Err(error) => tracing::warn!(error = format!("{error:#}"), "failed to renew the node certificate"),

@@ -7,6 +7,7 @@ use coracle_apimachinery::clock;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
 use coracle_auth::node_claims::{self, Proof};
+use coracle_auth::pki::revocations::Marker;
 use coracle_auth::pki::{ClusterKeys, PkiError, record};
 use coracle_storage::objects::Objects;
 use coracle_storage::scan;
@@ -106,8 +107,8 @@ async fn key_states(cluster: &Cluster) -> Vec<(String, Option<KeyState>)> {
     futures::future::join_all(others.map(request)).await
 }
 
-/// Gives the node name to the machine with this secret. A certificate for it must take its marker from the same `keys`, so that a
-/// revocation in between covers it.
+/// Gives the node name to the machine with this secret. Returns the marker for its certificate, which is no later than the
+/// admission, so that a revocation in between covers it.
 ///
 /// # Errors
 /// 403 for a revoked machine; those of [`node_claims::claim`].
@@ -117,7 +118,7 @@ pub async fn admit_node(
     name: &str,
     secret: &str,
     proof: Proof,
-) -> Result<(), Status> {
+) -> Result<Option<Marker>, Status> {
     if proof == Proof::Secret {
         node_claims::check_rejoin(cluster.node.store(), name, secret, keys.oldest_rejoinable()..=keys.generation)?;
     }
@@ -129,11 +130,12 @@ pub async fn admit_node(
                    a valid token";
         return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", why));
     }
-    if proof != Proof::Secret {
-        node_claims::claim(&cluster.node, name, secret, proof).await?;
-    }
+    let drawn = match proof {
+        Proof::Secret => None,
+        _ => node_claims::claim(&cluster.node, &cluster.keyring.cluster_key, name, secret, proof).await?,
+    };
+    let user = format!("system:node:{name}");
     if is_barred {
-        let user = format!("system:node:{name}");
         let readmit = |current: &mut ClusterKeys| {
             if current.revocations.marker(&user) == keys.revocations.marker(&user) {
                 current.revocations.readmit(name);
@@ -143,5 +145,5 @@ pub async fn admit_node(
         let changed = record::change(&cluster.node, &cluster.keyring.cluster_key, readmit).await;
         changed.map_err(|error| Status::unavailable(explain(&error)))?;
     }
-    Ok(())
+    Ok(drawn.or_else(|| keys.revocations.marker(&user)))
 }

@@ -61,6 +61,13 @@ fn a_name_is_free_as_soon_as_its_node_is_deleted() {
     node_is(&mut cluster, 0, agent, "True");
     cluster.hosts[agent].stop();
     let (data_dir, disk) = (cluster.hosts[agent].data_dir(), cluster.hosts[agent].data_dir().with_file_name("disk"));
+    let former = data_dir.with_file_name("former.pem");
+    std::fs::copy(data_dir.join("agent/client.pem"), &former).unwrap();
+    let code = |cluster: &Cluster| {
+        let mut curl = cluster.hosts[0].command("curl");
+        curl.args(["-skm20", "-o/dev/null", "-w%{http_code}", "--cert"]).arg(&former);
+        String::from_utf8(curl.arg(format!("https://{}/api", cluster.hosts[0].api())).output().unwrap().stdout).unwrap()
+    };
     cluster.hosts[agent].coracle(&["uninstall", "--yes"]).unwrap();
     std::fs::create_dir(&disk).unwrap();
     std::os::unix::fs::symlink(&disk, &data_dir).unwrap();
@@ -69,6 +76,7 @@ fn a_name_is_free_as_soon_as_its_node_is_deleted() {
     assert!(log.contains("belongs to another machine"), "{log}");
 
     cluster.kubectl(0, &["delete", "node", "a1"]).unwrap();
+    assert_eq!(code(&cluster), "200", "its machine may register again");
     let host = &cluster.hosts[agent];
     let mut command = host.command("prlimit");
     command.arg("--nofile=512:1024").arg(binary()).args([
@@ -79,6 +87,10 @@ fn a_name_is_free_as_soon_as_its_node_is_deleted() {
     ]);
     let process = Background(command.arg(&data_dir).args(&host.flags).stderr(Stdio::null()).spawn().unwrap());
     assert_eventually!(60, "the node is back", cluster.kubectl(0, &["get", "node", "a1"]));
+    assert_eventually!(60, "the former machine is refused", {
+        let code = code(&cluster);
+        if code == "401" { Ok(()) } else { Err(code) }
+    });
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", process.0.id())).unwrap();
     let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
     assert_eq!(files.split_whitespace().next(), Some("1024"), "an agent raises its limit of open files");

@@ -130,14 +130,24 @@ pub async fn change(
 ) -> Result<(), PkiError> {
     for _ in 0..ATTEMPTS {
         node.read_barrier().await.map_err(PkiError::Propose)?;
-        let row = node.store().get(KEYS_RECORD.as_bytes()).map_err(PkiError::Store)?.ok_or(PkiError::BadAuthority)?;
-        let mut keys = open(cluster_key, &row.value)?;
-        change(&mut keys)?;
-        if write(node, cluster_key, &keys, row.mod_revision).await? {
+        let (txn, ()) = prepare(node.store(), cluster_key, &change)?;
+        if node.txn(txn).await.map_err(PkiError::Propose)?.succeeded {
             return Ok(());
         }
     }
     Err(PkiError::Busy)
+}
+
+/// The transaction that changes the record unless somebody else does so first, and the result of `change`.
+pub(crate) fn prepare<T>(
+    store: &Store,
+    cluster_key: &ClusterKey,
+    change: impl FnOnce(&mut ClusterKeys) -> Result<T, PkiError>,
+) -> Result<(Txn, T), PkiError> {
+    let row = store.get(KEYS_RECORD.as_bytes()).map_err(PkiError::Store)?.ok_or(PkiError::BadAuthority)?;
+    let mut keys = open(cluster_key, &row.value)?;
+    let result = change(&mut keys)?;
+    Ok((replacement(cluster_key, &keys, row.mod_revision)?, result))
 }
 
 /// Gives both join tokens new secrets; the old ones end at once. Nothing else changes, so nothing restarts.
@@ -171,12 +181,16 @@ async fn write(
     keys: &ClusterKeys,
     revision: u64,
 ) -> Result<bool, PkiError> {
+    let txn = replacement(cluster_key, keys, revision)?;
+    Ok(node.txn(txn).await.map_err(PkiError::Propose)?.succeeded)
+}
+
+fn replacement(cluster_key: &ClusterKey, keys: &ClusterKeys, revision: u64) -> Result<Txn, PkiError> {
     let sealed = seal(cluster_key, keys)?;
     let key = Bytes::from_static(KEYS_RECORD.as_bytes());
-    let txn = Txn {
+    Ok(Txn {
         compare: vec![Compare::ModRevision { key: key.clone(), equals: revision }],
         then: vec![Op::Put { key, value: sealed.into(), lease: 0 }],
         or_else: vec![],
-    };
-    Ok(node.txn(txn).await.map_err(PkiError::Propose)?.succeeded)
+    })
 }

@@ -4,6 +4,8 @@
 //! Certificates are backdated by different amounts and clocks differ, so time cannot separate the certificates of a revoked machine
 //! from those of its successor. Each revocation draws a marker instead: from then on a certificate for that node name is valid only
 //! if its serial number ends with the marker.
+//!
+//! A machine that takes over a name draws a marker too. That ends the certificates of its predecessor, and casts no suspicion.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +23,9 @@ pub const MAX_REVOCATIONS: usize = 1000;
 const SERIAL_BYTES: usize = 16;
 /// Added to the lifetime of certificates for clocks that differ.
 const MARGIN: SignedDuration = SignedDuration::from_hours(7 * 24);
+
+/// The `readmitted_at` of a name that was only taken over, which bars no token. Servers of 08d1eb75 would drop a field of its own.
+const NEVER_REVOKED: i64 = 0;
 
 /// Distinguishes the certificates that were issued after a revocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,9 +52,15 @@ struct Revocation {
     generation: u64,
     /// A machine has joined under the name since, with a token.
     readmitted: bool,
-    /// When it did, if that was before `at` because the clock was ahead at the revocation.
+    /// Tokens are barred up to this time instead of `at`: the clock was ahead at the revocation, or `at` is that of a takeover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     readmitted_at: Option<i64>,
+}
+
+impl Revocation {
+    fn is_only_takeover(&self) -> bool {
+        self.readmitted_at == Some(NEVER_REVOKED)
+    }
 }
 
 /// The revocations by node name.
@@ -63,7 +74,7 @@ impl Revocations {
 
     /// Whether the name was revoked, even if a machine has joined under it since.
     pub fn contains(&self, node: &str) -> bool {
-        self.0.contains_key(node)
+        self.0.get(node).is_some_and(|revocation| !revocation.is_only_takeover())
     }
 
     /// Whether the name was revoked and no machine has joined under it since.
@@ -112,7 +123,9 @@ impl Revocations {
             self.0.retain(|_, revocation| revocation.at > expired && revocation.generation >= oldest_trusted);
         }
         if is_full(&self.0) {
-            return Err(PkiError::TooManyRevocations);
+            let takeovers = self.0.iter().filter(|(_, revocation)| revocation.is_only_takeover());
+            let oldest = takeovers.min_by_key(|(_, revocation)| revocation.at).map(|(name, _)| name.clone());
+            self.0.remove(&oldest.ok_or(PkiError::TooManyRevocations)?);
         }
         let at = self.0.get(node).map_or(now.as_second(), |earlier| now.as_second().max(earlier.at + 1));
         let revocation = Revocation {
@@ -125,6 +138,31 @@ impl Revocations {
         };
         self.0.insert(node.to_owned(), revocation);
         Ok(())
+    }
+
+    /// Revokes only the certificates of `node`, whose name goes to another machine, and returns the marker for that machine.
+    /// An earlier revocation stays as it is. One that still bars the name has left no valid certificate.
+    ///
+    /// # Errors
+    /// [`PkiError::TooManyRevocations`].
+    pub(crate) fn take_over(
+        &mut self,
+        node: &str,
+        generation: u64,
+        now: Timestamp,
+    ) -> Result<Option<Marker>, PkiError> {
+        if self.bars(node) {
+            return Ok(None);
+        }
+        let earlier = self.0.get(node);
+        let barred_until = earlier.map_or(NEVER_REVOKED, |earlier| earlier.readmitted_at.unwrap_or(earlier.at));
+        let secret = earlier.and_then(|earlier| earlier.secret.clone());
+        self.add(node, secret, (generation, 0), now)?;
+        Ok(self.0.get_mut(node).map(|revocation| {
+            revocation.readmitted = true;
+            revocation.readmitted_at = Some(barred_until);
+            revocation.marker
+        }))
     }
 
     /// A machine has joined under the name with a token.
@@ -210,5 +248,30 @@ mod tests {
         all.add("a1", None, (0, 0), before + MARGIN).unwrap();
         all.readmit("a1");
         assert!(all.bars_token("a1", before.as_second() - 1) && !all.bars_token("a1", clock::timestamp().as_second()));
+    }
+
+    #[test]
+    fn a_takeover_ends_only_certificates_and_keeps_an_earlier_revocation() {
+        let mut all = Revocations::default();
+        let first = serial_number(None).unwrap();
+        let second = serial_number(all.take_over("a1", 0, at(0)).unwrap()).unwrap();
+        assert_eq!([&first, &second].map(|serial| all.bars_certificate(USER, serial)), [true, false]);
+        assert_eq!([all.bars("a1"), all.contains("a1"), all.bars_token("a1", at(-1).as_second())], [false; 3]);
+        all.add("a1", Some("hash".into()), (0, 0), at(10)).unwrap();
+        assert_eq!(all.take_over("a1", 0, at(20)).unwrap(), None);
+        all.readmit("a1");
+        assert_ne!(all.take_over("a1", 0, at(30)).unwrap(), None);
+        assert_eq!([all.contains("a1"), all.bars_secret("hash")], [true; 2]);
+        assert_eq!([10, 11].map(|second| all.bars_token("a1", at(second).as_second())), [true, false]);
+    }
+
+    #[test]
+    fn takeovers_leave_room_for_a_revocation() {
+        let mut all = Revocations::default();
+        for n in 0..MAX_REVOCATIONS {
+            all.take_over(&format!("n{n}"), 0, at(0)).unwrap();
+        }
+        all.add("a1", None, (0, 0), at(1)).unwrap();
+        assert_eq!(all.0.len(), MAX_REVOCATIONS);
     }
 }

@@ -16,6 +16,7 @@ use coracle_auth::bootstrap_token::BootstrapTokens;
 use coracle_auth::certificates::{self, CertificateRequest, KUBELET_CLIENT};
 use coracle_auth::jwt;
 use coracle_auth::node_claims::{self, Proof};
+use coracle_auth::pki::revocations::Marker;
 use coracle_auth::pki::{ClusterKeys, files, sign};
 use coracle_common::join::exchange::SessionBinding;
 use coracle_common::join::protocol::{AgentRequest, AgentResponse, ClusterSettings};
@@ -305,9 +306,8 @@ impl JoinHandler {
             return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
         }
         let newest = self.newest_keys().await?;
-        self.admit_node(&newest, &request.node_name, &request.node_secret, proof).await?;
+        let marker = self.admit_node(&newest, &request.node_name, &request.node_secret, proof).await?;
         node_claims::record_generation(&self.cluster.node, &request.node_name, keys.generation).await?;
-        let marker = newest.revocations.marker(&asked.common_name);
         let certificate =
             sign::sign_between(&keys.client_ca, &asked, &usages, (now - BACKDATE, now + LIFETIME), marker);
         let certificate = certificate.map_err(Status::internal)?;
@@ -324,16 +324,22 @@ impl JoinHandler {
     }
 
     /// Only a new claim counts as a client's write, since known machines repeat their join unattended.
-    async fn admit_node(&self, keys: &ClusterKeys, name: &str, secret: &str, proof: Proof) -> Result<(), Status> {
+    async fn admit_node(
+        &self,
+        keys: &ClusterKeys,
+        name: &str,
+        secret: &str,
+        proof: Proof,
+    ) -> Result<Option<Marker>, Status> {
         let node = &self.cluster.node;
         let key = format!("{}{name}", node_claims::PREFIX);
         let claim_revision = || node.store().get(key.as_bytes()).ok().flatten().map(|row| row.mod_revision);
         let before = claim_revision();
-        revocation::admit_node(&self.cluster, keys, name, secret, proof).await?;
+        let marker = revocation::admit_node(&self.cluster, keys, name, secret, proof).await?;
         if matches!(proof, Proof::Token | Proof::Replacement) && claim_revision() != before {
             client_writes::note_accepted(node);
         }
-        Ok(())
+        Ok(marker)
     }
 
     fn node_settings(&self, keys: &ClusterKeys) -> Result<ClusterSettings, Status> {
