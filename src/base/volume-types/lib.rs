@@ -101,6 +101,8 @@ pub struct HostFolder {
     pub mount_point: String,
     /// Milliseconds since the epoch by the node's clock.
     pub observed: u64,
+    /// When the node was installed, by its clock at that time. A machine that replaces it has another value.
+    pub installed: u64,
 }
 
 /// What a [`HostFolder`] holds. `lost+found` does not count.

@@ -306,7 +306,7 @@ impl<'a> Attempt<'a> {
 
     /// The blank disk of a new machine must not pass for a volume that its application has emptied.
     async fn examine_hosts(&mut self) -> Outcome {
-        let cluster = &self.run.cluster;
+        let (cluster, mut unrestored) = (&self.run.cluster, None);
         for volume in self.volumes.iter().filter(|volume| volume.is_host) {
             let (claim, node, path) = (volume.claim.clone(), self.node.clone(), volume.path());
             let users = cluster.users(std::slice::from_ref(&claim));
@@ -319,18 +319,26 @@ impl<'a> Attempt<'a> {
                 return Err(Refusal::NoHostData { claim, node, path }.into());
             }
             // First, since a recovery lists the claim before it is done with it.
-            if Box::pin(cluster.awaits_recovery(&claim)).await? {
+            let is_recovering = Box::pin(cluster.awaits_recovery(&claim)).await?;
+            // The search lists only the backups of a folder whose data was never seen.
+            if is_recovering || (volume.data_seen().is_none() && cluster.unclaimed().await?.since.is_some()) {
                 return Err(Refusal::HostRecovering(claim).into());
+            }
+            // A machine can be replaced without a recovery.
+            if volume.is_on_new_machine(&folder) {
+                Box::pin(cluster.list_unrestored(volume, &folder)).await?;
             }
             let uid = volume.request.metadata.uid.as_ref();
             if cluster.unclaimed().await?.entries.iter().any(|entry| Some(&entry.uid) == uid) {
-                return Err(Refusal::HostUnrestored(claim).into());
+                // The rest of the group is listed too, so that one command restores all of it.
+                unrestored.get_or_insert(claim);
+                continue;
             }
             cluster.record_seen(volume, &folder).await?;
             self.is_nested |= cluster.overlapping(volume)?.iter().any(|(_, other)| other.len() < path.len());
             self.mount_points.insert(claim, bounded(&folder.mount_point));
         }
-        Ok(())
+        unrestored.map_or(Ok(()), |claim| Err(Refusal::HostUnrestored(claim).into()))
     }
 
     /// A maintenance or the uploads of other namespaces can take hours, and a restore of these claims must not wait for them.

@@ -27,6 +27,8 @@ use crate::volume::{Volume, WANTED, annotation};
 
 /// On a volume whose affinity does not name one node: the node that has its data.
 pub const NODE: &str = "coracle.io/backup-node";
+/// Beside [`DATA_SEEN`]: [`HostFolder::installed`] of the last machine whose folder was backed up, restored or listed as unknown.
+pub(crate) const SEEN_BY: &str = "coracle.io/data-seen-by";
 
 /// The folder of any volume that can be backed up.
 pub fn site(volume: &PersistentVolume) -> Option<Site> {
@@ -114,6 +116,12 @@ impl Volume {
         annotation(&self.object.metadata.annotations, DATA_SEEN)?.parse().ok()
     }
 
+    /// Whether its data was last seen on another machine than that of the folder.
+    pub(crate) fn is_on_new_machine(&self, folder: &HostFolder) -> bool {
+        let known = annotation(&self.object.metadata.annotations, SEEN_BY).and_then(|text| text.parse::<u64>().ok());
+        self.data_seen().is_some() && known != Some(folder.installed)
+    }
+
     /// Where a restore completes the data of a folder that cannot be exchanged.
     pub(crate) fn staging(&self) -> Site {
         Site { base: format!("{}/{}", self.path(), STAGING.0), folder: STAGING.1.to_owned(), ..self.site.clone() }
@@ -124,6 +132,10 @@ impl Cluster {
     pub async fn examine(&self, volume: &Volume) -> Outcome<HostFolder> {
         let action = Action::Examine { place: volume.place(), seen: volume.data_seen() };
         match self.call(&volume.site.node, "", action).await? {
+            // The node judges by its clock, which may have been behind at its installation.
+            Reply::Examined(folder) if folder.contents == Contents::Empty && volume.is_on_new_machine(&folder) => {
+                Ok(HostFolder { contents: Contents::Blank, ..folder })
+            }
             Reply::Examined(folder) => Ok(folder),
             _ => Err(unexpected()),
         }
@@ -152,7 +164,8 @@ impl Cluster {
 
     /// From then on, no pod starts on a missing folder, or on the empty one of a later machine.
     pub async fn record_seen(&self, volume: &Volume, folder: &HostFolder) -> Outcome {
-        self.annotate(&volume.object, json!({DATA_SEEN: folder.observed.to_string()})).await
+        let seen = json!({DATA_SEEN: folder.observed.to_string(), SEEN_BY: folder.installed.to_string()});
+        self.annotate(&volume.object, seen).await
     }
 
     /// Waits until no pod has the folder mounted. A node tears a stopped pod's volumes down a moment later.
@@ -290,8 +303,14 @@ mod tests {
             (Contents::Missing, false, "/mnt", false, false, "no disk mounted at /mnt/ssd"),
             (Contents::Missing, false, "/", false, true, ""),
         ] {
-            let folder =
-                HostFolder { contents, is_fixed, is_used: false, mount_point: mount_point.into(), observed: 0 };
+            let folder = HostFolder {
+                contents,
+                is_fixed,
+                is_used: false,
+                mount_point: mount_point.into(),
+                observed: 0,
+                installed: 0,
+            };
             let found = refusal(&volume, &folder, Some(&saved), is_unattended, is_forced).map(|it| it.to_string());
             assert_eq!(found.is_some(), !expected.is_empty(), "{folder:?}: {found:?}");
             assert!(found.unwrap_or_default().contains(expected), "{folder:?}");

@@ -11,7 +11,7 @@ use coracle_apimachinery::conditions;
 use coracle_apimachinery::failover::is_unseen_since_restore;
 use coracle_controller_runtime::ReconcileError;
 use coracle_controllers::local_path::Site;
-use coracle_volume_types::{Action, Blank, Contents, Place, Reply};
+use coracle_volume_types::{Contents, Place};
 use futures::FutureExt;
 use futures::future::join_all;
 use jiff::Timestamp;
@@ -342,12 +342,13 @@ impl Run {
             volume = cluster.relocate(&volume, &node).await?;
         }
         let (node, was_seen) = (volume.site.node.clone(), volume.data_seen().is_some());
-        match cluster.examine(&volume).await?.contents {
+        let folder = cluster.examine(&volume).await?;
+        match folder.contents {
             _ if self.has_switched(&volume) => Ok(()),
             // Without a recorded backup, the search lists any that exist.
             Contents::Files if gives_up && was_seen => {
-                if node != own || !Box::pin(self.has_survived(&volume)).await {
-                    self.attempts(&|| cluster.list_unrestored(&volume).boxed()).await?;
+                if volume.is_on_new_machine(&folder) {
+                    self.attempts(&|| cluster.list_unrestored(&volume, &folder).boxed()).await?;
                     self.result(format!(
                         "{claim} was not restored, because node {node} has files in {}",
                         volume.path()
@@ -372,17 +373,6 @@ impl Run {
                 result => result,
             },
         }
-    }
-
-    /// Whether its node was installed before its data was last seen. A node tells that only of an empty folder, so one is made.
-    async fn has_survived(&self, volume: &Volume) -> bool {
-        let (node, blank) = (&volume.site.node, Blank { place: volume.place(), quota: 0, needed: 0 });
-        let Ok(workspace) = self.open(node, vec![blank]).await else { return false };
-        let (base, folder) = workspace.folders.first().and_then(|path| path.rsplit_once('/')).unwrap_or_default();
-        let place = Place { base: base.to_owned(), folder: folder.to_owned() };
-        let reply = self.cluster.call(node, "", Action::Examine { place, seen: volume.data_seen() }).await;
-        self.close(&workspace).await;
-        matches!(reply, Ok(Reply::Examined(found)) if found.contents == Contents::Empty)
     }
 
     /// On its `own` node, or where the other volumes of its pods are or can be.

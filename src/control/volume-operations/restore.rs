@@ -51,6 +51,13 @@ impl Run {
             if volume.is_host {
                 let folder = self.attempts(&|| self.cluster.examine(&volume).boxed()).await?;
                 self.attempts(&|| self.cluster.record_seen(&volume, &folder).boxed()).await?;
+                // A backup that was refused for want of this data would keep advising a restore.
+                let status = volume.status();
+                if status.outcome == Some(crate::volume::Outcome::Failed) {
+                    let status =
+                        crate::volume::BackupStatus { outcome: None, message: String::new(), failures: 0, ..status };
+                    self.attempts(&|| self.cluster.record_status(&volume, &status).boxed()).await?;
+                }
             }
             self.settle(&volume.claim, None).await?;
         }

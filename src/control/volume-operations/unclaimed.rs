@@ -12,7 +12,7 @@ use coracle_apimachinery::client::{Backoff, Key, PatchKind};
 use coracle_apimachinery::ordering::Order as _;
 pub use coracle_controllers::local_path::UNCLAIMED;
 use coracle_controllers::local_path::WITHHELD;
-use coracle_volume_types::Place;
+use coracle_volume_types::{HostFolder, Place};
 use futures::FutureExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -22,6 +22,7 @@ use tokio::time::sleep;
 
 use crate::catalog::{self, Backup, Receiver};
 use crate::cluster::{Cluster, Outcome, listed};
+use crate::host::SEEN_BY;
 use crate::record::{self, Choice, Claim, NAMESPACE, Operation, Order, STATE_MANAGER, STATUS};
 use crate::refusal::Refusal;
 use crate::run::{INTERVAL, POLL_INTERVAL, Run};
@@ -206,9 +207,9 @@ impl Cluster {
         self.create_unclaimed(&record).await
     }
 
-    /// Lists the backups of a host's folder that a recovery has left as it is.
-    pub(crate) async fn list_unrestored(&self, volume: &Volume) -> Outcome {
-        let _writing = self.writing.lock().await;
+    /// Lists the backups of a host's folder that has files on a new machine. It does so once, so that a dismissal lasts.
+    pub(crate) async fn list_unrestored(&self, volume: &Volume, folder: &HostFolder) -> Outcome {
+        let writing = self.writing.lock().await;
         let mut record = self.config_map(UNCLAIMED).await?.as_ref().map(Unclaimed::of).unwrap_or_default();
         // The entry of a later claim of this name keeps its backups from expiring.
         let uid = volume.request.metadata.uid.clone().unwrap_or_default();
@@ -221,7 +222,9 @@ impl Cluster {
             needs_grant: false,
             restored_by: None,
         });
-        self.create_unclaimed(&record).await
+        self.create_unclaimed(&record).await?;
+        drop(writing);
+        self.annotate(&volume.object, json!({SEEN_BY: folder.installed.to_string()})).await
     }
 
     async fn create_unclaimed(&self, record: &Unclaimed) -> Outcome {

@@ -17,7 +17,8 @@ use crate::{VolumeError, local_path, remove_folder};
 const LOST_AND_FOUND: &str = "lost+found";
 
 pub(super) fn examine(pods_dir: &Path, path: &Path, seen: Option<u64>) -> Result<HostFolder, VolumeError> {
-    let contents = contents(pods_dir, path, seen).map_err(VolumeError::io("read", path))?;
+    let installed = installed(pods_dir)?;
+    let contents = contents(path, seen.is_some_and(|seen| installed > seen)).map_err(VolumeError::io("read", path))?;
     let nearest = path.ancestors().find_map(|it| it.canonicalize().ok()).unwrap_or_default();
     let has_mounts = contents != Contents::Missing && !mounts::below(&nearest)?.is_empty();
     Ok(HostFolder {
@@ -26,13 +27,14 @@ pub(super) fn examine(pods_dir: &Path, path: &Path, seen: Option<u64>) -> Result
         is_used: !local_path::users(pods_dir, path).is_empty(),
         mount_point: mounts::holder(&nearest)?.point.display().to_string(),
         observed: milliseconds(SystemTime::now()),
+        installed,
     })
 }
 
 /// Keeps a pod off a folder that lacks the data of its `claim`, which is written as `NAMESPACE/NAME`.
 pub(crate) fn require_data(pods_dir: &Path, path: &Path, seen: u64, claim: &str) -> Result<(), VolumeError> {
     let is_staging = fs::remove_dir(path.join(STAGING.0)).is_err_and(|it| it.kind() == ErrorKind::DirectoryNotEmpty);
-    let fault = match contents(pods_dir, path, Some(seen)).map_err(VolumeError::io("read", path))? {
+    let fault = match contents(path, installed(pods_dir)? > seen).map_err(VolumeError::io("read", path))? {
         _ if is_staging => format!("has an unfinished restore in {}", STAGING.0),
         Contents::Missing => "does not exist".to_owned(),
         Contents::Blank => "is empty on this new machine".to_owned(),
@@ -70,7 +72,14 @@ fn staged(path: &Path) -> Option<fs::Metadata> {
     directory(&staging.join(STAGING.1))
 }
 
-fn contents(pods_dir: &Path, path: &Path, seen: Option<u64>) -> io::Result<Contents> {
+/// The node's secret is written once. Unlike the creation of a directory, every file system records that time, and a disk image
+/// does not pass it on.
+fn installed(pods_dir: &Path) -> Result<u64, VolumeError> {
+    let secret = pods_dir.with_file_name("node.secret");
+    secret.metadata().and_then(|it| it.modified()).map(milliseconds).map_err(VolumeError::io("read", &secret))
+}
+
+fn contents(path: &Path, is_new_machine: bool) -> io::Result<Contents> {
     let entries = match fs::read_dir(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Contents::Missing),
         entries => entries?,
@@ -85,9 +94,8 @@ fn contents(pods_dir: &Path, path: &Path, seen: Option<u64>) -> io::Result<Conte
             return Ok(Contents::Files);
         }
     }
-    // An application may empty its folder, but not before its node exists. Some file systems record no time of creation.
-    let installed = pods_dir.with_file_name("").metadata().and_then(|it| it.created()).ok().map(milliseconds);
-    Ok(if seen.is_some() && installed > seen { Contents::Blank } else { Contents::Empty })
+    // An application may empty its folder, but not before its node exists.
+    Ok(if is_new_machine { Contents::Blank } else { Contents::Empty })
 }
 
 fn milliseconds(time: SystemTime) -> u64 {
@@ -100,22 +108,31 @@ mod tests {
 
     use super::*;
 
+    /// The directory of pods of a node that was installed a second after the epoch.
+    fn node() -> (tempfile::TempDir, std::path::PathBuf) {
+        let dir = tempfile::tempdir().unwrap();
+        let secret = File::create(dir.path().join("node.secret")).unwrap();
+        secret.set_modified(UNIX_EPOCH + std::time::Duration::from_secs(1)).unwrap();
+        let pods = dir.path().join("pods");
+        (dir, pods)
+    }
+
     #[test]
     fn no_pod_starts_on_the_empty_disk_of_a_new_machine() {
-        let dir = tempfile::tempdir().unwrap();
-        let [pods, path] = ["pods", "disk"].map(|name| dir.path().join(name));
+        let (dir, pods) = node();
+        let path = dir.path().join("disk");
         let start = |seen| require_data(&pods, &path, seen, "shop/db").map_err(|error| error.to_string());
         assert!(start(u64::MAX).unwrap_err().contains("does not exist"));
         fs::create_dir_all(path.join(LOST_AND_FOUND)).unwrap();
         assert!(start(1).unwrap_err().ends_with("`coracle volume restore shop/db`"));
-        assert_eq!(start(u64::MAX), Ok(()));
+        assert_eq!(start(1000), Ok(()));
         fs::write(path.join("file"), "").unwrap();
         assert_eq!(start(1), Ok(()));
     }
 
     #[test]
     fn an_interrupted_unpacking_admits_no_pod_and_is_finished_by_the_next() {
-        let dir = tempfile::tempdir().unwrap();
+        let ((_node, pods), dir) = (node(), tempfile::tempdir().unwrap());
         let path = dir.path();
         let data = path.join(STAGING.0).join(STAGING.1);
         fs::create_dir_all(data.join(LOST_AND_FOUND)).unwrap();
@@ -123,8 +140,8 @@ mod tests {
         fs::write(data.join("waiting"), "").unwrap();
         fs::write(path.join("moved"), "").unwrap();
         fs::set_permissions(&data, fs::Permissions::from_mode(0o750)).unwrap();
-        assert_eq!(examine(path, path, None).unwrap().contents, Contents::Unfinished);
-        assert!(require_data(path, path, 1, "shop/db").is_err());
+        assert_eq!(examine(&pods, path, None).unwrap().contents, Contents::Unfinished);
+        assert!(require_data(&pods, path, 1, "shop/db").is_err());
         for _ in 0..2 {
             unpack(path).unwrap();
             let mut names: Vec<_> = fs::read_dir(path).unwrap().map(|it| it.unwrap().file_name()).collect();
@@ -136,12 +153,12 @@ mod tests {
 
     #[test]
     fn a_link_that_a_pod_has_left_is_not_followed() {
-        let dir = tempfile::tempdir().unwrap();
+        let (dir, pods) = node();
         let (path, secret) = (dir.path().join("volume"), dir.path().join("host").join(STAGING.1).join("secret"));
         fs::create_dir_all(&secret).unwrap();
         fs::create_dir(&path).unwrap();
         symlink(dir.path().join("host"), path.join(STAGING.0)).unwrap();
-        assert_eq!(examine(dir.path(), &path, None).unwrap().contents, Contents::Files);
+        assert_eq!(examine(&pods, &path, None).unwrap().contents, Contents::Files);
         unpack(&path).unwrap();
         assert!(secret.exists());
     }

@@ -54,7 +54,7 @@ pub struct Disk {
     pub length: u64,
     /// Each volume is the root of a disk.
     pub has_mount_points: bool,
-    /// The node was installed before the data of its volumes was last seen.
+    /// The data of its volumes was last seen on this machine. Any other has a clock that hides its later installation.
     pub has_survived: bool,
     inodes: u64,
 }
@@ -137,7 +137,7 @@ impl Disk {
             Action::Release { place } => {
                 self.folders.remove(&path(&place));
             }
-            Action::Examine { place, seen } => return Ok(Reply::Examined(self.examine(&path(&place), seen))),
+            Action::Examine { place, .. } => return Ok(Reply::Examined(self.examine(&path(&place)))),
             Action::Unpack { place } => {
                 self.require_unused(&path(&place))?;
                 if let Some(staged) = self.folders.remove(&staged(&path(&place))) {
@@ -211,17 +211,17 @@ impl Disk {
         ]
     }
 
-    fn examine(&self, path: &str, seen: Option<u64>) -> HostFolder {
+    fn examine(&self, path: &str) -> HostFolder {
         let contents = match self.folders.get(path) {
             None => Contents::Missing,
             Some(_) if self.folders.contains_key(&staged(path)) => Contents::Unfinished,
             Some(Folder { data: Some(_), .. }) => Contents::Files,
-            Some(_) if seen.is_some() && !self.has_survived => Contents::Blank,
             Some(_) => Contents::Empty,
         };
         let is_fixed = self.has_mount_points && contents != Contents::Missing;
         let mount_point = if is_fixed { path } else { "/" }.to_owned();
-        HostFolder { contents, is_fixed, is_used: self.require_unused(path).is_err(), mount_point, observed: 2 }
+        let is_used = self.require_unused(path).is_err();
+        HostFolder { contents, is_fixed, is_used, mount_point, observed: 2, installed: u64::from(self.has_survived) }
     }
 
     fn found(&self, path: String) -> Reply {

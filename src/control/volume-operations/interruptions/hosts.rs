@@ -9,7 +9,7 @@ use super::disk::{Lineage, in_base};
 use super::neighbours::Site;
 use super::world::{CLAIMS, World, claim};
 use super::{READS, Scenario};
-use crate::host::NODE;
+use crate::host::{NODE, SEEN_BY};
 use crate::record::{Choice, Order, Phase, Source};
 use crate::unclaimed::{UNCLAIMED, Unclaimed};
 use crate::volume::WANTED;
@@ -19,7 +19,7 @@ const RECOVERY: Order = Order::Recover { is_new_machine: true, wait_seconds: 5, 
 impl World {
     pub fn with_host_volumes(mut self) -> Self {
         for name in CLAIMS {
-            let own = json!({"pv.kubernetes.io/provisioned-by": null, NODE: "n1", DATA_SEEN: "1"});
+            let own = json!({"pv.kubernetes.io/provisioned-by": null, NODE: "n1", DATA_SEEN: "1", SEEN_BY: "1"});
             self.store.merge(
                 "persistentvolumes",
                 "",
@@ -121,9 +121,22 @@ async fn files_on_a_new_machine_are_reported_and_not_backed_up_until_a_restore()
             };
             let (status, ()) = tokio::join!(site.perform(&restore), end);
             assert_eq!(status.phase, Phase::Succeeded, "{status:?}");
+            assert_eq!(site.0.lock().volume("data").status().outcome, None);
         }
         assert_eq!(commands(&site), [""; 0]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn files_on_a_machine_that_was_replaced_without_a_recovery_are_backed_up_only_after_a_dismissal() {
+    let site = Site::unscheduled(World::running().with_host_volumes());
+    let backup = Order::Backup { claims: Vec::new(), may_init: false };
+    let message = site.perform(&backup).await.message;
+    assert!(message.contains("coracle volume dismiss"), "{message}");
+    assert_eq!(site.0.lock().snapshots.0.len(), 1);
+    site.0.lock().store.remove("configmaps", UNCLAIMED);
+    let status = site.perform(&backup).await;
+    assert_eq!(status.phase, Phase::Succeeded, "{status:?}");
 }
 
 fn is_ending(pod: &serde_json::Value) -> bool {
