@@ -485,6 +485,9 @@ fn the_installer_does_not_replace_a_missing_instance_with_other_data() {
         mv "$custom" /var/lib/unmounted
         mkdir "$custom"
         if coracle install; then exit 1; fi
+        if coracle install --disable-agent --data-dir "$custom" 2>/run/refusal; then exit 1; fi
+        grep 'to start without its data' /run/refusal
+        test -z "$(ls -A "$custom")"
         test "$(readlink /usr/local/bin/.coracle.start)" = "$custom/server/start"
 
         mv /var/lib/coracle /var/lib/aside
@@ -550,7 +553,13 @@ fn a_service_keeps_its_data_directory_until_its_instance_is_stopped() {
         mv /var/lib/second /var/lib/moved
         coracle install --data-dir /var/lib/moved >/run/printed
         grep 'its pods may still run' /run/printed
-        grep /var/lib/moved /etc/systemd/system/coracle.service"#,
+        grep /var/lib/moved /etc/systemd/system/coracle.service
+
+        # An upgrade names no directory.
+        mv /var/lib/moved /var/lib/unmounted
+        if coracle install 2>/run/refusal; then exit 1; fi
+        sh -c "$(grep 'not mounted' /run/refusal | cut -d '`' -f 2)"
+        coracle install"#,
     );
 }
 

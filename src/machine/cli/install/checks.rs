@@ -95,6 +95,12 @@ pub fn of_earlier_instance(plan: &Plan, of_service: Option<PathBuf>) -> Result<(
         return if is_guess && !is_named { of_other_binaries(plan) } else { Ok(()) };
     };
     if Instance::of(&earlier) == Instance::of(selected) {
+        // Every run leaves one of these folders in a named directory.
+        let is_there = [Role::Server, Role::Agent].into_iter().any(|role| selected.join(role.name()).is_dir());
+        if !is_there && selected != Path::new(DATA_DIR) {
+            let folder = word(&selected.join(service.role.name()));
+            return Err(InstallError::MissingData { data_dir: word(selected), folder });
+        }
         return Ok(());
     }
     if service.init == Init::None && !is_installed(&earlier) {

@@ -74,6 +74,11 @@ pub enum InstallError {
     )]
     MissingInstance { missing: String, selected: String },
     #[error(
+        "the instance that was installed in {data_dir} is missing: if its disk is not mounted, mount it and repeat the \
+         command; to start without its data, first run `mkdir -p {folder}`"
+    )]
+    MissingData { data_dir: String, folder: String },
+    #[error(
         "an installed instance runs in {data_dir}: to change it, set INSTALL_CORACLE_BIN_DIR={directory}; to install a \
          second one, add --data-dir"
     )]

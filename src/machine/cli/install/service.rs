@@ -127,6 +127,10 @@ pub fn write(plan: &Plan) -> Result<(), InstallError> {
     match service.init {
         Init::Systemd => {
             warn_about_exposed_token(&service.file());
+            // By this folder the next run tells a service that has never started from one whose disk is absent.
+            if data_dir != Path::new(DATA_DIR) {
+                prepare_log(plan)?;
+            }
             if service.units != Path::new(UNITS) {
                 let unit = std::path::absolute(service.file()).map_err(failed("find", &service.units))?;
                 let remedy = "give 'coracle uninstall' the data directory, and remove the units yourself";
