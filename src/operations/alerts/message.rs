@@ -177,9 +177,15 @@ fn fitting(entries: impl ExactSizeIterator<Item = String>, room: usize, others: 
     text
 }
 
+/// A component of a path names nothing, but a slash may follow an object's namespace or kind.
 fn names(what: &str, object: &Reference) -> bool {
-    let mut words = what.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '.'));
-    words.any(|word| word == object.name)
+    let is_qualifier =
+        |word: &str| !word.is_empty() && (word == object.namespace || word.eq_ignore_ascii_case(&object.kind));
+    let mut words = what.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '.' | '_' | '/'));
+    words.any(|word| match word.rsplit_once('/') {
+        Some((qualifiers, name)) => name == object.name && qualifiers.split('/').all(is_qualifier),
+        None => word == object.name,
+    })
 }
 
 fn problems(count: usize) -> &'static str {
@@ -237,6 +243,14 @@ mod tests {
 
     fn slack(findings: impl IntoIterator<Item = Finding>) -> String {
         serde_json::from_str::<Value>(&payload(Format::Slack, findings).1).unwrap()["text"].as_str().unwrap().to_owned()
+    }
+
+    #[test]
+    fn a_component_of_a_path_does_not_name_an_object() {
+        let node = |what| names(what, &Reference::node("data"));
+        assert_eq!(["the disk of /mnt/data is full", "/data is full", "in srv/data"].map(node), [false; 3]);
+        assert_eq!(["node data is full", "node/data is full"].map(node), [true; 2]);
+        assert!(names("pod shop/web has failed", &Reference::new("v1", "Pod", "shop", "web")));
     }
 
     fn crash(name: &str, what: &str) -> Finding {

@@ -90,18 +90,28 @@ pub fn defer_to_dispute(servers: &[Finding], objects: &mut [Finding]) {
     }
 }
 
-/// A restore makes every node unknown, so its deletion is bad advice until it has had time to report.
-pub fn defer_to_restore(server: &Server, objects: &mut [Finding]) {
+/// A restore makes every node unknown, so its deletion is bad advice until it has had time to report. After a restore in place,
+/// nothing suggests a fault until then.
+pub fn defer_to_restore(server: &Server, report: &mut Report, is_in_place: bool) {
     let is_awaited = |node: &Reference| {
         let node = server.objects().get::<serde_json::Value>("", "nodes", "", &node.name).ok().flatten();
         node.is_some_and(|node| find_json(&node, "Ready").is_some_and(|ready| ready["reason"] == CLUSTER_RESTORED))
     };
-    for node in objects.iter_mut().filter(|one| one.code == Code::NodeUnreachable) {
-        if node.object.as_deref().is_some_and(is_awaited) {
-            node.remedy = "wait: the cluster has just been restored, and a running node reports within a minute".into();
-            node.command = None;
+    defer_awaited(report, is_in_place, &is_awaited);
+}
+
+fn defer_awaited(report: &mut Report, is_in_place: bool, is_awaited: &dyn Fn(&Reference) -> bool) {
+    report.findings.retain_mut(|one| {
+        if one.code != Code::NodeUnreachable || !one.object.as_deref().is_some_and(is_awaited) {
+            return true;
         }
-    }
+        one.remedy = "wait: the cluster has just been restored, and a running node reports within a minute".into();
+        one.command = None;
+        if is_in_place {
+            report.pending.extend(one.object.as_deref().cloned());
+        }
+        !is_in_place
+    });
 }
 
 /// None if the store cannot be read.
@@ -207,5 +217,15 @@ mod tests {
         let pod = Reference::new("v1", "Pod", "shop", "web");
         let expected = Finding::new("", "").about(Reference::node("s2")).related_to(pod.clone());
         assert_eq!(on_node(Finding::new("", "").about(pod), "s2"), expected);
+    }
+
+    #[test]
+    fn a_node_that_has_time_to_report_after_a_restore_in_place_is_pending() {
+        let dead = |name| Finding::coded(Code::NodeUnreachable, "", "").about(Reference::node(name));
+        for (is_in_place, findings, pending) in [(true, 1, vec![Reference::node("a1")]), (false, 2, Vec::new())] {
+            let mut report = Report { findings: vec![dead("a1"), dead("a2")], ..Report::default() };
+            defer_awaited(&mut report, is_in_place, &|node| node.name == "a1");
+            assert_eq!((report.findings.len(), report.pending), (findings, pending));
+        }
     }
 }

@@ -4,9 +4,6 @@ use std::collections::BTreeMap;
 
 use super::{Entry, Evidence};
 
-/// Entries of one kind that are kept of a namespace.
-const ENTRIES_MAX: usize = 512;
-
 static NONE: Evidence = Evidence::EMPTY;
 
 /// Evidence by namespace. Each namespace has its own limit, so that none displaces the entries of another.
@@ -41,7 +38,7 @@ impl Collected {
     pub(super) fn insert<E: Entry>(&mut self, entry: E, list: fn(&mut Evidence) -> &mut Vec<E>) {
         let entries = list(self.namespaces.entry(entry.namespace().to_owned()).or_default());
         let is_absorbed = entries.iter_mut().any(|known| known.absorb(&entry));
-        if !is_absorbed && entries.len() < ENTRIES_MAX {
+        if !is_absorbed && entries.len() < E::NAMESPACE_MAX {
             entries.push(entry);
         }
     }
@@ -50,7 +47,7 @@ impl Collected {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::evidence::volume::FullVolume;
+    use crate::evidence::volume::{FullVolume, NodeVolume};
 
     fn volumes(namespace: &str, count: usize) -> Evidence {
         let entry = FullVolume { namespace: namespace.to_owned(), ..FullVolume::default() };
@@ -60,9 +57,9 @@ mod tests {
     #[test]
     fn a_namespace_with_too_many_entries_displaces_no_other() {
         let mut collected = Collected::default();
-        collected.add(volumes("noisy", 2 * ENTRIES_MAX));
+        collected.add(volumes("noisy", 2 * FullVolume::NAMESPACE_MAX));
         collected.add(volumes("shop", 1));
-        assert_eq!(collected.of("noisy").volumes.len(), ENTRIES_MAX);
+        assert_eq!(collected.of("noisy").volumes.len(), FullVolume::NAMESPACE_MAX);
         let mut all = collected.into_evidence();
         all.restrict(Some("shop"));
         assert_eq!(all.volumes, volumes("shop", 1).volumes);
@@ -73,5 +70,12 @@ mod tests {
         let text = r#"{"future": [1], "volumes": [{"namespace": "shop", "future": 1}]}"#;
         let evidence: Evidence = serde_json::from_str(text).unwrap();
         assert_eq!(evidence.volumes, volumes("shop", 1).volumes);
+    }
+
+    #[test]
+    fn a_namespace_keeps_the_sizes_of_thousands_of_claims() {
+        let mut collected = Collected::default();
+        collected.add(Evidence { volume_sizes: vec![NodeVolume::default(); 2048], ..Evidence::default() });
+        assert_eq!(collected.into_evidence().volume_sizes.len(), 2048);
     }
 }

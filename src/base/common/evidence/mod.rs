@@ -62,6 +62,9 @@ pub struct Missing {
 
 /// One observation.
 pub trait Entry {
+    /// Entries of this kind that are kept of a namespace.
+    const NAMESPACE_MAX: usize = 512;
+
     /// The namespace whose users may see the entry.
     fn namespace(&self) -> &str;
 

@@ -69,6 +69,9 @@ pub struct NodeVolume {
 }
 
 impl Entry for NodeVolume {
+    /// Each bound claim has one, and a node cannot add any.
+    const NAMESPACE_MAX: usize = 16_384;
+
     fn namespace(&self) -> &str {
         &self.namespace
     }

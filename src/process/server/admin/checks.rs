@@ -20,6 +20,7 @@ use coracle_upgrade::view::UpgradeView;
 
 use super::{Admin, certificates, member_probes};
 use crate::api_address;
+use crate::recovery::order::Order;
 use crate::rotation::followers;
 
 /// Runs all checks.
@@ -99,7 +100,8 @@ pub(crate) async fn run(admin: &Admin, probes: Probes) -> Checks {
     }
     crate::unreadable::remove_repeats(&checks.machine, &mut checks.objects.findings);
     merge_dead_machines(&mut servers, &mut checks.objects.findings);
-    defer_to_restore(&server, &mut checks.objects.findings);
+    let is_in_place = Order::current(cluster).is_some_and(|order| !order.is_new_machine);
+    defer_to_restore(&server, &mut checks.objects, is_in_place);
     defer_to_dispute(&servers, &mut checks.objects.findings);
     if crate::recovery::dispute::is_open(cluster) {
         let reason = "this server has stopped serving, so its objects are outdated".to_owned();
