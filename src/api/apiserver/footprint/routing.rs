@@ -23,6 +23,8 @@ const IMPLIED_CLASSES: [&str; 3] = ["coracle", "traefik", "nginx"];
 const SERVED_ANNOTATION: &str = "coracle.io/ingress-addresses";
 /// No kind names an object deeper in its `spec`.
 const DEPTH_MAX: usize = 5;
+/// The bytes of an entry in [`Names`], without its name.
+const ENTRY: u64 = 64;
 
 /// Secrets and ConfigMaps as `NAMESPACE/NAME`, each with the number of hosts that have their own copy of its data.
 pub type Names = BTreeMap<String, u64>;
@@ -140,6 +142,8 @@ impl Routing {
             if is_named && *hosts == 0 {
                 return false;
             }
+            // Only a count forgets an admitted name, and only weight brings about a count.
+            new.weight += ENTRY + name.len() as u64;
             for plural in ["secrets", "configmaps"] {
                 // The proxy gets nothing of an object that cannot be decrypted either.
                 if let Ok(Some(row)) = store.get((prefix("", plural, "") + name.as_str()).as_bytes()) {
@@ -319,5 +323,13 @@ mod tests {
         tally.add(0, object.to_string().as_bytes());
         let found: Vec<_> = tally.names.iter().map(|(name, hosts)| format!("{name} {hosts}")).collect();
         assert_eq!(found, ["a/ca 0", "a/client 0", "a/headers 2", "a/root 0", "a/tls 0", "a/users 0", "b/shared 0"]);
+    }
+
+    #[tokio::test]
+    async fn a_new_name_has_weight_even_without_its_object() {
+        let h = crate::testing::Harness::new();
+        let naming = |name: &str| Tally { weight: 0, names: Names::from([(name.to_owned(), 0)]) };
+        let added = |name| Routing::default().with_data(h.server.backend().store(), naming(name), &naming("a/old"));
+        assert_eq!([added("a/old").weight, added("a/new").weight], [0, ENTRY + 5]);
     }
 }
