@@ -39,6 +39,8 @@ const START_DELAY: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a survey that has found too little for the margin.
 const SURVEY_DELAY: Duration = Duration::from_secs(30);
+/// A disk with more bytes available keeps its reserve during a restore.
+const NEARLY_FULL: u64 = 64 << 20;
 
 /// The file system of an instance's data directory.
 #[derive(Clone)]
@@ -137,7 +139,9 @@ impl Disk {
 
 /// Gives a stopped server's reserve to a restore or a reset, if the disk is nearly full.
 pub fn release_reserve(data_dir: &Path) {
-    if crate::lock::DataDirLock::holder(data_dir).is_none() && room::check(data_dir, 1).is_err() {
+    let is_nearly_full = room::measure(data_dir)
+        .is_ok_and(|space| space.available.bytes <= space.default_threshold().bytes.min(NEARLY_FULL));
+    if is_nearly_full && crate::lock::DataDirLock::holder(data_dir).is_none() {
         Reserve::of(data_dir, true).shrink_to(0);
     }
 }
