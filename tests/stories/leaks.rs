@@ -59,8 +59,10 @@ pub fn footprint(server: &Server) -> BTreeSet<String> {
     files.args(agent).args(["-path", "*/agent/store/*/*", "-prune", "-o"]);
     // The logs of deleted pods are kept on purpose, but a hidden folder among them is unfinished.
     files.args(["-path", "*/agent/deleted-pods/[!.]*", "-prune", "-o", "!", "-name", "deleted-pods", "-print"]);
-    // The address and the history are first saved seconds after the start.
-    let is_late = |line: &str| line.contains("agent/address.json") || line.ends_with("agent/history");
+    // These files first appear seconds after the start.
+    let is_late = |line: &str| {
+        line.contains("agent/address.json") || line.ends_with("agent/history") || line.ends_with("/room.sock")
+    };
     // What was being written under a name that stays is replaced by the next write.
     list("file", &mut files, &|line| !line.ends_with("index.json.tmp") && !is_late(line));
     found
