@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use coracle_common::join::JoinToken;
 use coracle_schema::text::{self, resembles};
 use coracle_schema::yaml::Slip;
 
@@ -125,9 +126,7 @@ fn of_volume_backup(flags: &Layer) -> Option<Doubt> {
 /// A token file that does not yield the token that it seems to hold. `name` is `token` or `agent-token`.
 fn of_token_file(flags: &Layer, name: &str) -> Option<Doubt> {
     let file = flags.get(&format!("{name}-file"))?.last()?;
-    // A pipe or a terminal yields the token only once.
-    let path = Some(Path::new(&file.text)).filter(|path| path.is_file())?;
-    let content = text::read_trimmed(path).ok()?;
+    let content = token_in(file)?;
     if let Some(token) = flags.get(name).and_then(|values| values.last()) {
         let problem = format!("it is not used, because {} is also set; remove one of them", token.place());
         return (token.text.trim() != content).then(|| Doubt::possible(file.fault(&problem)));
@@ -137,6 +136,22 @@ fn of_token_file(flags: &Layer, name: &str) -> Option<Doubt> {
     }
     let problem = "all lines and quotation marks in the file are part of the token; it should hold only the token";
     (content.contains('\n') || content.starts_with(QUOTES)).then(|| Doubt::possible(file.fault(problem)))
+}
+
+/// A token with which a server could not join. That of a first server is a secret of its own choice, which may come from k3s.
+pub fn of_join_token(flags: &Layer) -> Option<Doubt> {
+    let last = |name: &str| flags.get(name).and_then(|values| values.last()).filter(|value| !value.text.is_empty());
+    let given = last("token").map(|value| (value, value.text.clone()));
+    let (value, token) = given.or_else(|| last("token-file").and_then(|file| Some((file, token_in(file)?))))?;
+    let is_for_joining = token.starts_with("K10") || (last("server").is_some() && !token.is_empty());
+    let error = JoinToken::parse(&token).err().filter(|_| is_for_joining)?;
+    Some(Doubt::certain(format!("{}: {error}", value.place())))
+}
+
+/// A pipe or a terminal is not read, because it yields the token only once.
+fn token_in(file: &Value) -> Option<String> {
+    let path = Some(Path::new(&file.text)).filter(|path| path.is_file())?;
+    text::read_trimmed(path).ok()
 }
 
 /// Files that were probably meant to be the optional file `path`.

@@ -200,6 +200,9 @@ impl Configuration {
         faults.extend(misleading.map(|note| format!("{}: not supported: {}; remove it", note.place, note.reason)));
         let mut doubts = Vec::new();
         let mut found = doubts::find(server, &translation.flags, &files.replaced, environment);
+        if role == Role::Server {
+            found.extend(doubts::of_join_token(&translation.flags));
+        }
         doubts::add_slips(&mut found, files.slips);
         for doubt in found {
             if doubt.is_certain && !is_member { faults.push(doubt.text) } else { doubts.push(doubt.text) }

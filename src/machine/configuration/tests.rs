@@ -589,6 +589,8 @@ fn a_certain_mistake_stops_a_first_start_and_is_a_finding_of_a_member() {
         ("tls-san:\n- #a.test", "line 2: tls-san: it has no value"),
         ("token-file: DIR/empty", "the file is empty"),
         ("agent-token-file: DIR/empty", "the file is empty"),
+        ("token: K10abc", "line 1: token: the token is malformed"),
+        ("server: https://127.0.0.1:1\ntoken: two words", "line 2: token: the token is malformed"),
         ("private-registry: DIR/registries.yaml", "registries.yml is not read"),
     ] {
         let machine = Machine::with("");

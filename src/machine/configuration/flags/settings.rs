@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use coracle_apimachinery::names;
 use coracle_apimachinery::schedule::Schedule;
-use coracle_common::join::JoinToken;
 use coracle_server::cluster_settings::{self, values};
 use coracle_server::settings::Settings;
 use nix::sys::socket::{getsockopt, sockopt};
@@ -84,9 +83,6 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         faults.check("tls-san", san, valid);
     }
     let token = args.node.check_token(&mut faults);
-    // A first server's token is a secret of its own choice, which may come from k3s.
-    let join_token = token.as_deref().filter(|text| server.is_some() || text.starts_with("K10"));
-    faults.0.extend(join_token.and_then(|text| JoinToken::parse(text).err()).map(|error| format!("--token: {error}")));
     let agent_token = secret("agent-token", args.agent_token.as_deref(), args.agent_token_file.as_deref(), &mut faults);
     let cron = args.snapshot_schedule_cron.trim();
     let parsed = (!cron.is_empty()).then(|| Schedule::parse(cron, jiff::tz::TimeZone::UTC));
@@ -225,14 +221,6 @@ mod tests {
         match Start::try_parse_from(argv)? {
             Start::Server(args) => check(*args),
             other @ Start::Agent(_) => bail!("{other:?}"),
-        }
-    }
-
-    #[test]
-    fn a_malformed_token_is_refused_at_every_start() {
-        for flags in [&["--token=K10abc"][..], &["--token=two words", "--server=https://127.0.0.1:1"]] {
-            let error = parse(flags).err().unwrap().to_string();
-            assert!(error.contains("--token: the token is malformed"), "{error}");
         }
     }
 
