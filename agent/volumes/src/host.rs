@@ -43,6 +43,8 @@ pub struct VolumeHost {
     pub api: Client,
     /// `DATA/agent/pods`.
     pub pods_dir: PathBuf,
+    /// `DATA/agent/node.secret`. It is not beside `pods_dir` if a link leads there.
+    pub(crate) node_secret: PathBuf,
     /// Folder in memory for what must not reach a disk, one folder per pod below it.
     pub memory_dir: PathBuf,
     /// `DATA/storage`: the data of the storage class `local-path`.
@@ -108,6 +110,7 @@ impl VolumeHost {
         keys: KeyGeneration,
     ) -> Self {
         let deleted = Arc::new(DeletedVolumes::load(&options.pods_dir.with_file_name("")));
+        let node_secret = options.pods_dir.with_file_name("node.secret");
         // As the mount table spells them.
         let real = |path: PathBuf| std::fs::canonicalize(&path).unwrap_or(path);
         let pods_dir = real(options.pods_dir);
@@ -120,6 +123,7 @@ impl VolumeHost {
             csi: Arc::new(Csi::load(options.kubelet_root, pods_dir.clone(), memory_dir.clone())),
             dra: Arc::new(Dra::load(&pods_dir)),
             pods_dir,
+            node_secret,
             memory_dir,
             seal: options.seal,
             selinux: options.selinux,

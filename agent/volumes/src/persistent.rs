@@ -92,9 +92,9 @@ pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<(R
     check_node(host, pod, &spec, &name).await?;
     let record = record(host, pod, spec, &name, wanted, group).await?;
     if let Some(seen) = annotations.get(DATA_SEEN).and_then(|text| text.parse::<u64>().ok()) {
-        let (pods, path) = (host.pods_dir.clone(), record.volume().mounted().path);
+        let (secret, path) = (host.node_secret.clone(), record.volume().mounted().path);
         let claim = format!("{namespace}/{claim}");
-        let checked = coracle_tasks::spawn_blocking(move || host_folder::require_data(&pods, &path, seen, &claim));
+        let checked = coracle_tasks::spawn_blocking(move || host_folder::require_data(&secret, &path, seen, &claim));
         checked.await.map_err(|error| VolumeError::io("examine", &name)(std::io::Error::other(error)))??;
     }
     Ok((record, group))

@@ -16,8 +16,13 @@ use crate::{VolumeError, local_path, remove_folder};
 
 const LOST_AND_FOUND: &str = "lost+found";
 
-pub(super) fn examine(pods_dir: &Path, path: &Path, seen: Option<u64>) -> Result<HostFolder, VolumeError> {
-    let installed = installed(pods_dir)?;
+pub(super) fn examine(
+    pods_dir: &Path,
+    secret: &Path,
+    path: &Path,
+    seen: Option<u64>,
+) -> Result<HostFolder, VolumeError> {
+    let installed = installed(secret)?;
     let contents = contents(path, seen.is_some_and(|seen| installed > seen)).map_err(VolumeError::io("read", path))?;
     let nearest = path.ancestors().find_map(|it| it.canonicalize().ok()).unwrap_or_default();
     let has_mounts = contents != Contents::Missing && !mounts::below(&nearest)?.is_empty();
@@ -32,9 +37,9 @@ pub(super) fn examine(pods_dir: &Path, path: &Path, seen: Option<u64>) -> Result
 }
 
 /// Keeps a pod off a folder that lacks the data of its `claim`, which is written as `NAMESPACE/NAME`.
-pub(crate) fn require_data(pods_dir: &Path, path: &Path, seen: u64, claim: &str) -> Result<(), VolumeError> {
+pub(crate) fn require_data(secret: &Path, path: &Path, seen: u64, claim: &str) -> Result<(), VolumeError> {
     let is_staging = fs::remove_dir(path.join(STAGING.0)).is_err_and(|it| it.kind() == ErrorKind::DirectoryNotEmpty);
-    let fault = match contents(path, installed(pods_dir)? > seen).map_err(VolumeError::io("read", path))? {
+    let fault = match contents(path, installed(secret)? > seen).map_err(VolumeError::io("read", path))? {
         _ if is_staging => format!("has an unfinished restore in {}", STAGING.0),
         Contents::Missing => "does not exist".to_owned(),
         Contents::Blank => "is empty on this new machine".to_owned(),
@@ -74,9 +79,8 @@ fn staged(path: &Path) -> Option<fs::Metadata> {
 
 /// The node's secret is written once. Unlike the creation of a directory, every file system records that time, and a disk image
 /// does not pass it on.
-fn installed(pods_dir: &Path) -> Result<u64, VolumeError> {
-    let secret = pods_dir.with_file_name("node.secret");
-    secret.metadata().and_then(|it| it.modified()).map(milliseconds).map_err(VolumeError::io("read", &secret))
+fn installed(secret: &Path) -> Result<u64, VolumeError> {
+    secret.metadata().and_then(|it| it.modified()).map(milliseconds).map_err(VolumeError::io("read", secret))
 }
 
 fn contents(path: &Path, is_new_machine: bool) -> io::Result<Contents> {
@@ -108,20 +112,19 @@ mod tests {
 
     use super::*;
 
-    /// The directory of pods of a node that was installed a second after the epoch.
+    /// The directory and the secret of a node that was installed a second after the epoch.
     fn node() -> (tempfile::TempDir, std::path::PathBuf) {
         let dir = tempfile::tempdir().unwrap();
-        let secret = File::create(dir.path().join("node.secret")).unwrap();
-        secret.set_modified(UNIX_EPOCH + std::time::Duration::from_secs(1)).unwrap();
-        let pods = dir.path().join("pods");
-        (dir, pods)
+        let secret = dir.path().join("node.secret");
+        File::create(&secret).unwrap().set_modified(UNIX_EPOCH + std::time::Duration::from_secs(1)).unwrap();
+        (dir, secret)
     }
 
     #[test]
     fn no_pod_starts_on_the_empty_disk_of_a_new_machine() {
-        let (dir, pods) = node();
+        let (dir, node_secret) = node();
         let path = dir.path().join("disk");
-        let start = |seen| require_data(&pods, &path, seen, "shop/db").map_err(|error| error.to_string());
+        let start = |seen| require_data(&node_secret, &path, seen, "shop/db").map_err(|error| error.to_string());
         assert!(start(u64::MAX).unwrap_err().contains("does not exist"));
         fs::create_dir_all(path.join(LOST_AND_FOUND)).unwrap();
         assert!(start(1).unwrap_err().ends_with("`coracle volume restore shop/db`"));
@@ -132,7 +135,7 @@ mod tests {
 
     #[test]
     fn an_interrupted_unpacking_admits_no_pod_and_is_finished_by_the_next() {
-        let ((_node, pods), dir) = (node(), tempfile::tempdir().unwrap());
+        let ((_node, node_secret), dir) = (node(), tempfile::tempdir().unwrap());
         let path = dir.path();
         let data = path.join(STAGING.0).join(STAGING.1);
         fs::create_dir_all(data.join(LOST_AND_FOUND)).unwrap();
@@ -140,8 +143,8 @@ mod tests {
         fs::write(data.join("waiting"), "").unwrap();
         fs::write(path.join("moved"), "").unwrap();
         fs::set_permissions(&data, fs::Permissions::from_mode(0o750)).unwrap();
-        assert_eq!(examine(&pods, path, None).unwrap().contents, Contents::Unfinished);
-        assert!(require_data(&pods, path, 1, "shop/db").is_err());
+        assert_eq!(examine(dir.path(), &node_secret, path, None).unwrap().contents, Contents::Unfinished);
+        assert!(require_data(&node_secret, path, 1, "shop/db").is_err());
         for _ in 0..2 {
             unpack(path).unwrap();
             let mut names: Vec<_> = fs::read_dir(path).unwrap().map(|it| it.unwrap().file_name()).collect();
@@ -153,12 +156,12 @@ mod tests {
 
     #[test]
     fn a_link_that_a_pod_has_left_is_not_followed() {
-        let (dir, pods) = node();
+        let (dir, node_secret) = node();
         let (path, secret) = (dir.path().join("volume"), dir.path().join("host").join(STAGING.1).join("secret"));
         fs::create_dir_all(&secret).unwrap();
         fs::create_dir(&path).unwrap();
         symlink(dir.path().join("host"), path.join(STAGING.0)).unwrap();
-        assert_eq!(examine(&pods, &path, None).unwrap().contents, Contents::Files);
+        assert_eq!(examine(dir.path(), &node_secret, &path, None).unwrap().contents, Contents::Files);
         unpack(&path).unwrap();
         assert!(secret.exists());
     }

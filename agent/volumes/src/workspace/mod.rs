@@ -217,7 +217,8 @@ impl Workspaces {
             Action::SetAside { place, aside } => exchange::set_aside(node, &locate(host, place)?, aside),
             Action::Release { place } => exchange::release(&locate(host, place)?),
             Action::Examine { place, seen } => {
-                Ok(Reply::Examined(host_folder::examine(&node.pods_dir, &locate(host, place)?.path()?, *seen)?))
+                let path = locate(host, place)?.path()?;
+                Ok(Reply::Examined(host_folder::examine(&node.pods_dir, &host.node_secret, &path, *seen)?))
             }
             Action::Unpack { place } => {
                 let path = existing(host, place)?;
