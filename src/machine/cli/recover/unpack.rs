@@ -128,6 +128,10 @@ async fn unpack(args: &RecoverArgs, s3: &Options, point: Option<&Point>, fetched
         let report = Box::pin(reset::restore_fetched(data_dir, fetched, options)).await?;
         // Another server may have restored the same snapshot, and this one must not create a cluster instead.
         ensure!(is_member(data_dir), "{report}");
+        if let Some(point) = point {
+            // Only the files that the restore has failed to write are tried again.
+            journal.omitted.extend(point.unpack(Kind::Pushed, data_dir).await.failures);
+        }
         record::note_recovery(data_dir, &journal.origin, size, journal.omitted.clone())
             .context("record the recovery")?;
         report.lines().for_each(print_line);

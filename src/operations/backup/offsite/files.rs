@@ -8,7 +8,7 @@
 //! A piece takes one request, and a transfer holds one piece in memory. Nodes and servers share contents, and a write may replace a
 //! good piece, so only verified pieces are written. A content of several pieces is therefore read twice.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
+use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use ring::digest::{self, SHA256};
 
@@ -35,6 +36,11 @@ pub(super) const PIECE: u64 = 4 << 20;
 const MAX_FAILURES: usize = 3;
 /// How long a source may send nothing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+const MAX_DAMAGED: usize = 1000;
+
+/// The URLs of the objects that did not open at their last reading. They are replaced instead of deleted, because the fault may lie
+/// in the reading, and nothing else may have their content.
+static DAMAGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// The sizes of the pieces that a destination has, by name.
 pub(super) type Present = HashMap<String, u64>;
@@ -118,7 +124,23 @@ impl Files {
         let Some(sealed) = self.storage.read(name).await? else { return Ok(None) };
         let (keys, owned) = (self.keys.clone(), name.to_owned());
         let plain = coracle_tasks::spawn_blocking(move || keys.open(&owned, sealed.into())).await?;
+        self.note_damage(name, plain.is_err());
         plain.map(Some).with_context(|| format!("open {}", self.storage.url(name)))
+    }
+
+    fn note_damage(&self, name: &str, is_damaged: bool) {
+        let (mut damaged, url) = (DAMAGED.lock(), self.storage.url(name));
+        if !is_damaged {
+            damaged.remove(&url);
+        } else if damaged.len() < MAX_DAMAGED {
+            damaged.insert(url);
+        }
+    }
+
+    /// Whether a part need not be sent.
+    fn has_intact(&self, present: &Present, file: &File, part: &Part) -> bool {
+        self.has(present, file, part)
+            && !self.pieces(file, part).any(|(name, _)| DAMAGED.lock().contains(&self.storage.url(&name)))
     }
 
     pub(super) async fn read_index(&self, copy: &str) -> anyhow::Result<Option<Index>> {
@@ -159,7 +181,7 @@ impl Files {
                 if may_list && part.size >= PIECE && !self.has(&present, file, part) {
                     present.extend(self.listed(&self.piece_prefix(file, part)).await.unwrap_or_default());
                 }
-                let result = if self.has(&present, file, part) {
+                let result = if self.has_intact(&present, file, part) {
                     Ok(())
                 } else if failed_requests == MAX_FAILURES {
                     Err(SendError::Skipped)
@@ -174,6 +196,8 @@ impl Files {
                 offset += part.size;
             }
         }
+        // Another node may have provided the same content.
+        stored.failures.retain(|(file, _)| !file.parts.iter().all(|part| self.has_intact(&present, file, part)));
         Ok(stored)
     }
 
@@ -203,6 +227,7 @@ impl Files {
             let sealed = coracle_tasks::spawn_blocking(move || keys.seal(&owned, plain)).await;
             let sealed = sealed.map_err(io::Error::other)?.map_err(io::Error::other)?;
             self.storage.write(&name, sealed).await.map_err(SendError::Storage)?;
+            self.note_damage(&name, false);
             present.insert(name, size + OVERHEAD);
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! The list of a recovery point's files. It is written once, before them, and does not change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 
 use jiff::Timestamp;
@@ -133,7 +133,12 @@ impl Index {
     /// How much it holds of each kind.
     pub fn totals(&self) -> BTreeMap<Kind, Total> {
         let mut totals = BTreeMap::<Kind, Total>::new();
+        // Several nodes may have one layer.
+        let mut layers = HashSet::new();
         for file in &self.files {
+            if file.kind == Kind::Node && !layers.insert(file.parts.first().map(|part| &part.checksum)) {
+                continue;
+            }
             let total = totals.entry(file.kind).or_default();
             total.files += 1;
             total.bytes = total.bytes.saturating_add(file.size());

@@ -72,7 +72,10 @@ impl Point {
                 }
                 let pieces = self.files.read_part(shared.clone(), part.clone());
                 if let Err(error) = pieces.try_for_each(|_| std::future::ready(Ok(()))).await {
-                    checked.faults.push(format!("{}: {error} (a piece that you delete is sent again)", file.name));
+                    checked.faults.push(format!(
+                        "{}: {error} (the next point of the server that found this replaces it)",
+                        file.name
+                    ));
                     break;
                 }
                 checked.read_bytes += part.size;

@@ -238,6 +238,9 @@ async fn a_bad_file_is_named_and_stops_no_other_and_damage_is_found() {
         site.point(&copy(1, 1)).await.unpack(Kind::Pushed, &site.dir.path().join("new")).await.failures.len(),
         2
     );
+    site.write(&bad, b"bad");
+    site.back_up(&site.files(), 1, 2).await.unwrap();
+    assert_eq!(site.faults(&copy(1, 2)).await, [""; 0], "the damaged piece is replaced");
 }
 
 #[tokio::test]
