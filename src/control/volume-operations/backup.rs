@@ -633,6 +633,7 @@ impl<'a> Attempt<'a> {
             first_id: None,
             former_state: None,
             mount_point: self.mount_points.get(&volume.claim).cloned(),
+            node: (!volume.site.is_shared).then(|| volume.site.node.clone()),
             storage_class: class.unwrap_or_default().to_owned(),
             origin: Origin { cluster: own, namespace, claim: volume.request.metadata.uid.clone().unwrap_or_default() },
         })

@@ -67,6 +67,9 @@ pub struct Backup {
     /// That of the disk which had a `local` or `hostPath` volume.
     #[serde(skip)]
     pub(crate) mount_point: Option<String>,
+    /// The node that had the volume. Earlier releases do not record it.
+    #[serde(skip)]
+    pub(crate) node: Option<String>,
 }
 
 /// Who gets the data of a backup.
@@ -125,16 +128,17 @@ pub(crate) enum NoBackup {
     Foreign { claim: Claim, id: String },
     #[error(
         "it is doubtful whether {chosen} is the right one: {other}; choose one by its ID, with the annotation \
-         coracle.io/restore-at on a new claim, and else with `coracle volume restore {claim} --backup ID`"
+         coracle.io/restore-at on a new claim, and else as in `coracle volume restore {claim} --backup {id}`"
     )]
-    Doubtful { claim: Claim, chosen: String, other: String },
+    Doubtful { claim: Claim, id: Box<str>, chosen: Box<str>, other: Box<str> },
 }
 
 /// The tags of a snapshot with these backups.
 pub(crate) fn tags(backups: &[Backup], is_of_copy: bool) -> Vec<String> {
     let mut tags = vec![OURS.to_owned()];
-    if let Some(Backup { origin, .. }) = backups.first() {
+    if let Some(Backup { origin, node, .. }) = backups.first() {
         tags.extend([format!("cluster={}", origin.cluster), format!("namespace={}", origin.namespace)]);
+        tags.extend(node.iter().map(|node| format!("node={node}")));
     }
     tags.extend(is_of_copy.then(|| OF_COPY.to_owned()));
     tags.extend(backups.iter().map(
@@ -200,6 +204,7 @@ impl Snapshot {
                 confirmation: confirmation.map(str::to_owned),
                 first_id: if has(SALVAGED) { None } else { self.original.clone() },
                 former_state,
+                node: Some(value("node=")).filter(|node| !node.is_empty()),
                 mount_point: fields.get(6).and_then(|text| String::from_utf8(URL_SAFE_NO_PAD.decode(text).ok()?).ok()),
                 origin: Origin { cluster: value("cluster="), namespace: value("namespace="), claim: uid.to_owned() },
             })
@@ -369,7 +374,8 @@ mod tests {
             (Outcome::Incomplete, true, false),
             (Outcome::Inconsistent, false, false),
         ] {
-            let made = [Backup { mount_point: is_of_copy.then(|| "/mnt/a:b,c".into()), ..backup("06-01T03", state) }];
+            let (mount_point, node) = (is_of_copy.then(|| "/mnt/a:b,c".into()), is_confirmed.then(|| "n1".into()));
+            let made = [Backup { mount_point, node, ..backup("06-01T03", state) }];
             let mut tags = tags(&made, is_of_copy);
             tags.extend(is_confirmed.then(|| CONSISTENT.to_owned()));
             let own = json!({"id": made[0].id, "time": made[0].time, "hostname": "shop", "tags": tags});

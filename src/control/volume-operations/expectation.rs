@@ -35,11 +35,13 @@ impl Volume {
 
     /// Whether the operation is a recovery that still looks for the data, or whose own finding says where that is.
     fn is_left_to(&self, operation: &Operation) -> bool {
-        let Status { pending, stranded, unrestored, .. } = &operation.status;
+        let Status { pending, stranded, undecided, unrestored, .. } = &operation.status;
         let is_sought = !operation.is_finished() && pending.as_ref().is_none_or(|all| all.contains(&self.claim));
-        let is_stranded = stranded.iter().any(|it| it.claim == self.claim && it.uid == self.request.metadata.uid)
+        let mut explained =
+            stranded.iter().map(|it| (&it.claim, &it.uid)).chain(undecided.iter().map(|it| (&it.claim, &it.uid)));
+        let is_explained = explained.any(|(claim, uid)| *claim == self.claim && *uid == self.request.metadata.uid)
             && unrestored.iter().any(|(claim, last)| *claim == self.claim && last.as_deref() == self.switched_by());
-        matches!(operation.order, Order::Recover { .. }) && (is_sought || is_stranded)
+        matches!(operation.order, Order::Recover { .. }) && (is_sought || is_explained)
     }
 }
 
@@ -49,7 +51,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::record::{Phase, Stranded, Whereabouts};
+    use crate::record::{Phase, Stranded, Undecided, Whereabouts};
     use crate::testing::{at, claim, volume};
 
     #[test]
@@ -65,6 +67,8 @@ mod tests {
         assert!(is_expected(Status { pending: Some(Vec::new()), ..Status::default() }));
         let failed = Status { phase: Phase::Failed, unrestored: vec![(claim(), None)], ..Status::default() };
         assert!(is_expected(failed.clone()));
+        let choice = Undecided { claim: claim(), uid: Some("data".into()), backup: "1".into(), cause: String::new() };
+        assert!(!is_expected(Status { undecided: vec![choice], ..failed.clone() }));
         let data = Whereabouts::Deleted { id: "1".into(), node: "n1".into(), until: at("2026-01-02T00:00:00Z") };
         let stranded = vec![Stranded { claim: claim(), uid: Some("data".into()), data }];
         assert!(!is_expected(Status { stranded, ..failed }));

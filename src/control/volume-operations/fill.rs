@@ -283,13 +283,20 @@ impl Run {
                 return Err(Failure::Refused(Refusal::ForeignClass(class_of(request).to_owned())));
             }
         }
-        let node = match (node, cluster.volume(source)) {
-            (Some(node), _) => cluster.node(node).map(|_| node.to_owned())?,
-            (None, Ok(volume)) if cluster.is_ready(&volume.site.node) => volume.site.node,
-            _ => cluster.choose_node(&[], "").await?.ok_or(Failure::Refused(Refusal::NoNodeForClaim))?,
+        let (mut node, is_arbitrary) = match (node, cluster.volume(source)) {
+            (Some(node), _) => (cluster.node(node).map(|_| node.to_owned())?, false),
+            (None, Ok(volume)) if cluster.is_ready(&volume.site.node) => (volume.site.node, false),
+            _ => (cluster.choose_node(&[], "").await?.ok_or(Failure::Refused(Refusal::NoNodeForClaim))?, true),
         };
         let backup =
             self.choose(&self.backups_of(&node, source).await?.unwrap_or_default(), source, choice, false).await?;
+        // Its pods may not exist yet, and only that node is known to have admitted them.
+        if let Some(former) = backup.node.as_ref().filter(|former| is_arbitrary && cluster.is_ready(former))
+            && cluster.obstacle(&[], former).await?.is_none()
+            && cluster.responds(former).await
+        {
+            node.clone_from(former);
+        }
         let annotations = json!({SELECTED_NODE: node, RESTORE_AT: backup.id, CREATED_BY: self.uid});
         if let Some(request) = existing {
             let patch = json!({"metadata": {"uid": request.metadata.uid, "annotations": annotations}});

@@ -103,6 +103,11 @@ impl Snapshot<'_> {
         !volume.site.is_shared && !self.nodes.contains_key(&volume.site.node)
     }
 
+    /// Where the volumes of a lost node can go.
+    fn other_node(&self) -> &str {
+        self.nodes.iter().find(|(_, is_open)| **is_open).map_or("NODE", |(name, _)| name)
+    }
+
     fn of_repository(&self, all: &mut Vec<Finding>) {
         let Some(state) = self.state().filter(|_| !self.is_drill) else { return };
         if self.settings.destination == Destination::Unset && state.node.is_some() {
@@ -247,7 +252,7 @@ impl Snapshot<'_> {
                 lost.entry((&claim.namespace, node)).or_default().push(volume);
             }
         }
-        let other = self.nodes.iter().find(|(_, is_open)| **is_open).map_or("NODE", |(name, _)| name);
+        let other = self.other_node();
         for ((_, node), volumes) in lost {
             let oldest =
                 volumes.iter().filter_map(|it| it.status().last_good.or(it.status().stored)).min().unwrap_or(self.now);
@@ -292,12 +297,21 @@ impl Snapshot<'_> {
             return;
         }
         let mut lacking = Vec::new();
+        // The claims of one backup shared pods, so they are restored together.
+        let mut choices = BTreeMap::<(&str, &str), (&str, Vec<&Volume>)>::new();
         for volume in &self.volumes {
             let claim = &volume.claim;
             let is_unchanged =
                 status.unrestored.iter().any(|(it, last)| it == claim && last.as_deref() == volume.switched_by());
             let stranded = status.stranded.iter().find(|it| it.claim == *claim);
             if !is_unchanged || stranded.is_some_and(|it| it.uid != volume.request.metadata.uid) {
+                continue;
+            }
+            if let Some(it) = status.undecided.iter().find(|it| it.claim == *claim) {
+                if it.uid == volume.request.metadata.uid {
+                    let key = (claim.namespace.as_str(), it.backup.as_str());
+                    choices.entry(key).or_insert((it.cause.as_str(), Vec::new())).1.push(volume);
+                }
                 continue;
             }
             match stranded.map(|it| &it.data) {
@@ -315,6 +329,15 @@ impl Snapshot<'_> {
                 }
                 _ => lacking.push(volume),
             }
+        }
+        for ((_, backup), (cause, volumes)) in choices {
+            let what = format!("the restore of {} waits for your choice, because {cause}", named(&volumes));
+            let is_lost = volumes.iter().any(|volume| self.is_lost(volume));
+            let node = if is_lost { format!(" --node {}", self.other_node()) } else { String::new() };
+            let command = format!("coracle volume restore {} --backup {backup}{node}", arguments(&volumes));
+            let finding =
+                Finding::coded(Code::VolumeRecoveryFailed, what, "name one of them by its ID, such as the first");
+            all.push(about(finding.with_command(command), &volumes));
         }
         if !lacking.is_empty() {
             let what = format!("the restored snapshot has volumes without data: {}", named(&lacking));
@@ -518,10 +541,14 @@ mod tests {
 
     /// The remedies for `shop/data` on `n1`, which had the `uid` during the recovery, while `shop/log` is on `node`.
     fn remedies(data: &Value, uid: &str, node: &str) -> String {
-        let mut volumes = ["data", "log"].map(|name| volume(name, &json!({}), &json!({})));
-        volumes[1].site.node = node.into();
         let claim = crate::testing::claim();
         let status = json!({"unrestored": [[claim, null]], "stranded": [{"claim": claim, "uid": uid, "data": data}]});
+        unrestored(status, node, ReadyNodes::new()).into_iter().map(|finding| finding.remedy).collect()
+    }
+
+    fn unrestored(status: Value, node: &str, nodes: ReadyNodes) -> Vec<Finding> {
+        let mut volumes = ["data", "log"].map(|name| volume(name, &json!({}), &json!({})));
+        volumes[1].site.node = node.into();
         let status: Status = serde_json::from_value(status).unwrap();
         let settings = settings();
         let snapshot = Snapshot {
@@ -529,13 +556,28 @@ mod tests {
             is_drill: false,
             volumes: volumes.into(),
             skipped: Vec::new(),
-            nodes: ReadyNodes::new(),
+            nodes,
             records: Records::default(),
             now: at(NOW),
         };
         let mut all = Vec::new();
         snapshot.of_unrestored("recover-1", &status, &mut all);
-        all.into_iter().map(|finding| finding.remedy).collect()
+        all
+    }
+
+    #[test]
+    fn claims_with_a_doubtful_backup_get_the_cause_and_one_command_with_its_id() {
+        let claim = |name: &str| json!({"namespace": "shop", "name": name});
+        let choice = |name: &str| json!({"claim": claim(name), "uid": name, "backup": "abc", "cause": "one is newer"});
+        let status = json!({
+            "unrestored": [[claim("data"), null], [claim("log"), null]], "undecided": [choice("data"), choice("log")],
+        });
+        for (ready, flag) in [("n1", ""), ("n2", " --node n2")] {
+            let all = unrestored(status.clone(), "n1", ReadyNodes::from([(ready.to_owned(), true)]));
+            assert!(all.len() == 1 && all[0].what.ends_with("because one is newer"), "{all:?}");
+            let command = format!("coracle volume restore shop/data shop/log --backup abc{flag}");
+            assert_eq!(all[0].command.as_deref(), Some(command.as_str()));
+        }
     }
 
     #[test]

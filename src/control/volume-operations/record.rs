@@ -150,6 +150,9 @@ pub struct Status {
     /// Those of them whose newest data still exists. It is a list of its own, since earlier releases read the other.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stranded: Vec<Stranded>,
+    /// Those of them for which a person must choose a backup.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub undecided: Vec<Undecided>,
     /// The silent nodes that a recovery counts as lost. It decides that once, since it may outlast other outages and leaders.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost_nodes: Option<Vec<String>>,
@@ -187,6 +190,17 @@ pub struct Stranded {
     /// A later claim of the same name is not concerned.
     pub uid: Option<String>,
     pub data: Whereabouts,
+}
+
+/// A claim whose best backup may not be the right one.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Undecided {
+    pub claim: Claim,
+    /// A later claim of the same name is not concerned.
+    pub uid: Option<String>,
+    /// The short ID of the best backup.
+    pub backup: String,
+    pub cause: String,
 }
 
 /// Where the data of a [`Stranded`] claim is.

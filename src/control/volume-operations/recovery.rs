@@ -23,7 +23,7 @@ use crate::fallback::{Evidence, have_coexisted, retry_delay};
 use crate::former::Scope;
 use crate::node::probe;
 use crate::pods::{Tie, claims_of};
-use crate::record::{Choice, Claim, Restore, Source, Stranded, Whereabouts};
+use crate::record::{Choice, Claim, Restore, Source, Stranded, Undecided, Whereabouts};
 use crate::refusal::Refusal;
 use crate::run::{INTERVAL, Run};
 use crate::survivors::Kept;
@@ -37,6 +37,7 @@ const SERVER_WAIT: Duration = Duration::from_secs(10);
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Claims that a status records.
 const UNRESTORED_MAX: usize = 500;
+const UNDECIDED_MAX: usize = 100;
 const PENDING_MAX: usize = 2000;
 
 /// The nodes once they had their time to return.
@@ -84,6 +85,7 @@ impl Run {
         self.status.lock().unrestored.retain(|(claim, _)| is_resumed && left.iter().all(|it| it.claim != *claim));
         let mut failures: Vec<_> = self.status.lock().unrestored.iter().map(|(claim, _)| claim.clone()).collect();
         self.status.lock().stranded.retain(|it| failures.contains(&it.claim));
+        self.status.lock().undecided.retain(|it| failures.contains(&it.claim));
         for round in 0.. {
             let due: Vec<_> = left.extract_if(.., |it| it.due <= Instant::now()).collect();
             for mut pending in due {
@@ -192,6 +194,13 @@ impl Run {
         if status.unrestored.len() < UNRESTORED_MAX {
             status.unrestored.push((claim.clone(), volume.switched_by().map(str::to_owned)));
             let uid = volume.request.metadata.uid.clone();
+            if let Failure::NoBackup(NoBackup::Doubtful { id, chosen, other, .. }) = failure
+                && status.undecided.len() < UNDECIDED_MAX
+            {
+                let (backup, cause) =
+                    (id.to_string(), format!("it is doubtful whether {chosen} is the right one: {other}"));
+                status.undecided.push(Undecided { claim: claim.clone(), uid: uid.clone(), backup, cause });
+            }
             status.stranded.extend(data.map(|data| Stranded { claim: claim.clone(), uid, data }));
         }
     }

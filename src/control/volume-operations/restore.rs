@@ -369,8 +369,9 @@ impl Run {
         if is_unattended && let Some(other) = others.iter().find(|other| other.reason.is_doubt()) {
             return Err(NoBackup::Doubtful {
                 claim: claim.clone(),
-                chosen: describe(chosen),
-                other: other.to_string(),
+                id: chosen.short_id().into(),
+                chosen: describe(chosen).into(),
+                other: other.to_string().into(),
             }
             .into());
         }

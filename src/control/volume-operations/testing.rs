@@ -66,5 +66,6 @@ pub fn backup(time: &str, state: Outcome) -> Backup {
         first_id: None,
         former_state: None,
         mount_point: None,
+        node: None,
     }
 }
