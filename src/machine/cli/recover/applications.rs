@@ -1,9 +1,11 @@
 //! Which applications are not ready. Only pods on ready nodes count, because the status of a workload may still be the snapshot's.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use coracle_apimachinery::client::resource::{PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS};
+use coracle_apimachinery::volume::claim_names;
 use coracle_apimachinery::{conditions, json};
+use coracle_volume_operations::record::Claim;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde::Deserialize;
@@ -33,15 +35,20 @@ struct Replicas {
     obstacle: Option<String>,
 }
 
+#[derive(Default)]
 struct Census<'a> {
     machines: &'a [Machine],
+    unrestored: &'a [Claim],
+    /// The applications that use one of those claims.
+    blocked: BTreeSet<String>,
     /// By uid.
     sets: HashMap<String, Replicas>,
     unready: Unready,
 }
 
-pub(super) fn unready(client: &Client, machines: &[Machine]) -> anyhow::Result<Unready> {
-    let mut census = Census { machines, sets: HashMap::new(), unready: Unready::new() };
+/// Also returns whether there are some, and each of them uses a claim that is `unrestored`.
+pub(super) fn unready(client: &Client, machines: &[Machine], unrestored: &[Claim]) -> anyhow::Result<(Unready, bool)> {
+    let mut census = Census { machines, unrestored, ..Census::default() };
     let kinds = [
         (&REPLICA_SETS, "ReplicaSet"),
         (&STATEFUL_SETS, "StatefulSet"),
@@ -81,7 +88,11 @@ impl Census<'_> {
             _ => obstacle(pod),
         };
         let owner = controller(&pod.metadata);
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let is_blocked =
+            claim_names(pod).any(|name| self.unrestored.iter().any(|it| it.namespace == namespace && it.name == name));
         if let Some(set) = owner.and_then(|owner| self.sets.get_mut(&owner.uid)) {
+            self.blocked.extend(is_blocked.then(|| set.application.clone()));
             set.ready += usize::from(obstacle.is_none());
             set.obstacle = obstacle.or(set.obstacle.take());
             return;
@@ -93,18 +104,20 @@ impl Census<'_> {
             _ => pod.metadata.deletion_timestamp.is_none(),
         };
         if is_needed && let Some(obstacle) = obstacle {
+            self.blocked.extend(is_blocked.then(|| application("Pod", &pod.metadata)));
             self.unready.insert(application("Pod", &pod.metadata), obstacle);
         }
     }
 
-    fn finish(mut self) -> Unready {
+    fn finish(mut self) -> (Unready, bool) {
         for Replicas { application, wanted, ready, obstacle } in self.sets.into_values() {
             if ready < wanted {
                 let obstacle = obstacle.as_deref().unwrap_or("a pod is missing");
                 self.unready.insert(application, format!("{ready} of {wanted} pods are ready; {obstacle}"));
             }
         }
-        self.unready
+        let is_blocked = !self.unready.is_empty() && self.unready.keys().all(|name| self.blocked.contains(name));
+        (self.unready, is_blocked)
     }
 }
 
@@ -158,7 +171,7 @@ mod tests {
             ..Machine::default()
         };
         let machines = [machine("new", true), machine("old", false)];
-        let mut census = Census { machines: &machines, sets: HashMap::new(), unready: Unready::new() };
+        let mut census = Census { machines: &machines, ..Census::default() };
         for (name, owner, replicas) in [("web-1", "Deployment/web", 2), ("api-1", "Deployment/api", 1), ("idle", "", 0)]
         {
             let set = json!({"metadata": metadata(name, owner), "spec": {"replicas": replicas}});
@@ -178,11 +191,25 @@ mod tests {
             let pod = json!({"metadata": metadata("pod", owner), "spec": spec, "status": status});
             census.add_pod(&serde_json::from_value(pod).unwrap());
         }
-        let lines = Vec::from_iter(census.finish().into_iter().map(|(name, why)| format!("{name}: {why}")));
+        let lines = Vec::from_iter(census.finish().0.into_iter().map(|(name, why)| format!("{name}: {why}")));
         let expected = [
             "Cluster shop/db: its node gone was deleted",
             "Deployment shop/web: 1 of 2 pods are ready; its node old has not reported",
         ];
         assert_eq!(lines, expected);
+    }
+
+    #[test]
+    fn the_applications_are_blocked_only_if_each_unready_one_lacks_a_volume() {
+        let unrestored = [Claim { namespace: "shop".into(), name: "db".into() }];
+        for (claims, expected) in [(&["db"][..], true), (&["db", "media"], false), (&[], false)] {
+            let mut census = Census { unrestored: &unrestored, ..Census::default() };
+            for name in claims {
+                let spec =
+                    json!({"containers": [], "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": name}}]});
+                census.add_pod(&serde_json::from_value(json!({"metadata": metadata(name, ""), "spec": spec})).unwrap());
+            }
+            assert_eq!(census.finish().1, expected, "{claims:?}");
+        }
     }
 }

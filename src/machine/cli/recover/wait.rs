@@ -1,5 +1,6 @@
 //! Shows the progress of a recovered cluster until its applications are ready, and then the result.
 
+use std::collections::HashSet;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -7,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use coracle_apimachinery::client::resource::CONFIG_MAPS;
 use coracle_apimachinery::json;
-use coracle_common::findings::{self, Code};
+use coracle_common::findings::{self, Code, Finding};
 use coracle_common::instance::Instance;
 use coracle_diagnosis::status::StatusView;
 use coracle_node::lock::DataDirLock;
@@ -36,6 +37,8 @@ struct Observation {
     /// What the recovery of the volumes is doing, until it ends.
     volumes: Option<String>,
     unready: Unready,
+    /// Each unready application lacks a volume that only the administrator can restore.
+    is_blocked: bool,
 }
 
 /// The service of a package may still be starting.
@@ -60,10 +63,10 @@ pub(super) fn run(args: &RecoverArgs, journal: &Journal) -> anyhow::Result<ExitC
     }
     machines::delete_lost(args, &client)?;
     machines::print_commands(args, &client, &machines::list(&client)?)?;
-    let Observation { machines, volumes, unready } = follow(args, &client)?;
+    let Observation { machines, volumes, unready, is_blocked } = follow(args, &client)?;
 
     let StatusView { problems, advice, .. } = client.invoke(endpoints::STATUS)?;
-    let lacks_volumes = problems.iter().any(|finding| finding.code == Code::VolumeRecoveryFailed);
+    let lacks_volumes = lacks_volumes(&problems);
     if !problems.is_empty() || !advice.is_empty() {
         print_line("");
         Verdict { problems, advice, ..Verdict::default() }.print();
@@ -74,6 +77,8 @@ pub(super) fn run(args: &RecoverArgs, journal: &Journal) -> anyhow::Result<ExitC
     if machines.is_empty() {
         ensure!(unready.is_empty(), "the cluster has no node for its applications: join one, and repeat this command");
         print_line("The cluster has no node. Any volumes are restored once one has joined.");
+    } else if is_blocked {
+        bail!("not every volume was restored; apply the fixes above, and repeat this command");
     } else if !unready.is_empty() || volumes.is_some() {
         volumes.iter().for_each(|step| print_line(format_args!("Not ready: the volumes: {}", excerpt(step))));
         let waited = age(args.timeout.as_secs().try_into().unwrap_or(i64::MAX));
@@ -90,6 +95,10 @@ pub(super) fn run(args: &RecoverArgs, journal: &Journal) -> anyhow::Result<ExitC
         print_line(format_args!("These nodes still need their commands from above: {}", unseen.join(", ")));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn lacks_volumes(problems: &[Finding]) -> bool {
+    problems.iter().any(|finding| finding.code == Code::VolumeRecoveryFailed)
 }
 
 fn retry<T>(timeout: Duration, attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
@@ -126,27 +135,27 @@ fn await_survivors(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns when nothing is left to wait for, or nothing has made progress for `--timeout`. A pod that keeps crashing makes none.
+/// Returns when nothing is left to wait for, or nothing has made progress for `--timeout`. A pod that keeps crashing makes none,
+/// and neither does a restore that repeats its steps.
 fn follow(args: &RecoverArgs, client: &Client) -> anyhow::Result<Observation> {
-    let (mut progressed, mut fewest, mut step) = (Instant::now(), usize::MAX, None);
-    let mut printed: Option<(String, Instant)> = None;
+    let (mut progressed, mut fewest, mut steps) = (Instant::now(), usize::MAX, HashSet::new());
+    let (mut lines, mut printed) = (HashSet::new(), None::<Instant>);
     loop {
         let observed = observe(args, client);
         if let Ok(now) = &observed {
             let missing = now.unready.len() + now.machines.iter().filter(|machine| machine.is_unseen).count();
-            if missing < fewest || now.volumes != step {
+            if steps.insert(now.volumes.clone()) || missing < fewest {
                 progressed = Instant::now();
             }
             fewest = fewest.min(missing);
-            step.clone_from(&now.volumes);
         }
         if observed.as_ref().is_ok_and(Observation::is_final) || progressed.elapsed() > args.timeout {
             return observed;
         }
         let line = observed.map_or_else(|error| format!("Waiting for the server: {error:#}"), |now| now.summary());
-        if printed.as_ref().is_none_or(|(last, at)| *last != line && at.elapsed() >= PRINT_INTERVAL) {
+        if printed.is_none_or(|at| at.elapsed() >= PRINT_INTERVAL) && lines.insert(line.clone()) {
             print_line(excerpt(&line));
-            printed = Some((line, Instant::now()));
+            printed = Some(Instant::now());
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -156,10 +165,13 @@ fn observe(args: &RecoverArgs, client: &Client) -> anyhow::Result<Observation> {
     // The server removes its note only after it has recorded the operation.
     let is_noted = coracle_server::volumes::is_recovery_noted(&args.instance.data_dir);
     let mut volumes = is_noted.then(|| "Starting".to_owned());
+    let mut unrestored = Vec::new();
     client.scan(&CONFIG_MAPS.collection(NAMESPACE), &mut |map| {
         let operation = Operation::of(&json::from_slice(map)?);
-        if let Some(it) = operation.filter(|it| matches!(it.order, Order::Recover { .. }) && !it.is_finished()) {
-            volumes = Some(it.status.message.replace('\n', ": "));
+        match operation.filter(|it| matches!(it.order, Order::Recover { .. })) {
+            Some(it) if it.is_finished() => unrestored.extend(it.status.unrestored.into_iter().map(|(claim, _)| claim)),
+            Some(it) => volumes = Some(it.status.message.replace('\n', ": ")),
+            None => {}
         }
         Ok(())
     })?;
@@ -167,13 +179,20 @@ fn observe(args: &RecoverArgs, client: &Client) -> anyhow::Result<Observation> {
     if machines.iter().all(|machine| !machine.is_ready) {
         volumes = volumes.map(|_| "they need a node, and none is ready".to_owned());
     }
-    Ok(Observation { unready: applications::unready(client, &machines)?, machines, volumes })
+    let (unready, mut is_blocked) = applications::unready(client, &machines, &unrestored)?;
+    is_blocked &= volumes.is_none();
+    if is_blocked {
+        // The record of the recovery still lists the claims that the administrator has restored since.
+        let StatusView { problems, .. } = client.invoke(endpoints::STATUS)?;
+        is_blocked = lacks_volumes(&problems);
+    }
+    Ok(Observation { machines, volumes, unready, is_blocked })
 }
 
 impl Observation {
-    /// All is ready, or the cluster has no node that could ever make it so.
+    /// All is ready, or it cannot become so without a node or the administrator.
     fn is_final(&self) -> bool {
-        self.machines.is_empty() || (self.unready.is_empty() && self.volumes.is_none())
+        self.machines.is_empty() || self.is_blocked || (self.unready.is_empty() && self.volumes.is_none())
     }
 
     fn summary(&self) -> String {
@@ -195,7 +214,7 @@ mod tests {
     #[test]
     fn the_volumes_are_awaited_only_if_the_cluster_has_a_node() {
         let volumes = Some("Starting".to_owned());
-        let mut observed = Observation { machines: Vec::new(), volumes, unready: Unready::new() };
+        let mut observed = Observation { machines: Vec::new(), volumes, unready: Unready::new(), is_blocked: false };
         assert!(observed.is_final());
         observed.machines.push(Machine { is_unseen: true, ..Machine::default() });
         assert!(!observed.is_final());
