@@ -55,7 +55,7 @@ pub enum Failure {
     Copy(#[from] CopyError),
     #[error(
         "the copy needs {needed} more {unit}, but only {spare} are free above the eviction threshold: free disk space, \
-         for example with `coracle volume purge`"
+         or enlarge the disk"
     )]
     NoRoom { needed: u64, spare: u64, unit: &'static str },
     #[error("a consistent copy would pause the volume's pods for more than {} s: stop them until it is made", PAUSE_MAX.as_secs())]

@@ -96,11 +96,14 @@ impl Layout {
         let amount = |n: u64| if counts_inodes { format!("{n} files") } else { mebibytes(n) };
         let mut named: Vec<_> =
             parts.iter().map(|(part, n)| (*n, format!("{} hold {}", part.name, amount(*n)))).collect();
-        for (Measured { namespace, claim, requested, .. }, n) in claims {
-            let request =
-                requested.filter(|_| !counts_inodes).map(|bytes| format!(" (it requests {})", mebibytes(bytes)));
-            named
-                .push((n, format!("the claim {namespace}/{claim} holds {}{}", amount(n), request.unwrap_or_default())));
+        let largest = claims.iter().map(|(_, n)| *n).max();
+        for (Measured { namespace, claim, requested, path, .. }, n) in claims {
+            let requested = requested.filter(|_| !counts_inodes);
+            let request = requested.map(|bytes| format!(" (it requests {})", mebibytes(bytes))).unwrap_or_default();
+            // The pod that fills a disk is stopped, so its files can be deleted only on the machine.
+            let is_suspect = Some(n) == largest || requested.is_some_and(|bytes| n > bytes);
+            let place = if is_suspect { format!(" in {}", path.display()) } else { String::new() };
+            named.push((n, format!("the claim {namespace}/{claim} holds {}{request}{place}", amount(n))));
         }
         let mut counted: u64 = named.iter().map(|(n, _)| n).sum();
 
@@ -227,8 +230,11 @@ mod tests {
             ..Measured::default()
         };
         let elsewhere = Measured { claim: "elsewhere".into(), device: Some(u64::MAX), ..uploads.clone() };
-        let expected = "the claim shop/uploads holds 50 MiB (it requests 10 MiB); the claim shop/unmeasured holds 6 MiB; \
-            deleted volumes hold 5 MiB; replaced copies hold 4 MiB; pushed images hold 3 MiB";
+        let expected = format!(
+            "the claim shop/uploads holds 50 MiB (it requests 10 MiB) in {}; the claim shop/unmeasured holds 6 MiB; \
+            deleted volumes hold 5 MiB; replaced copies hold 4 MiB; pushed images hold 3 MiB",
+            uploads.path.canonicalize().unwrap().display()
+        );
         let layout = Layout::new(dir.path(), None);
         assert_eq!(layout.describe(dir.path(), false, 68 << 20, vec![uploads, elsewhere]), expected);
         let rows: Vec<_> = layout.table().into_iter().map(|row| row.name).collect();

@@ -156,7 +156,12 @@ pub(super) fn describe(layout: &Layout, folder: &Path, disk: &Space, condition: 
         Condition::Low { is_storage: true, .. } => {
             Finding::coded(Code::DiskSpaceLow, what, "free disk space, or enlarge the disk")
         }
-        Condition::Low { .. } | Condition::Short(_) => Finding::coded(Code::DiskSpaceLow, what, remedy),
+        Condition::Low { .. } => Finding::coded(Code::DiskSpaceLow, what, remedy),
+        Condition::Short(_) => Finding::coded(
+            Code::DiskSpaceLow,
+            what,
+            format!("{remedy}; until then, a pod whose volume keeps growing is stopped"),
+        ),
         Condition::Unwritable(_) => {
             Finding::coded(Code::DiskFull, what, format!("{remedy}; Coracle then continues by itself"))
                 .with_severity(Severity::Critical)
