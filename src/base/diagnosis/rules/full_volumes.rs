@@ -56,7 +56,7 @@ fn of_claim<'a>(subject: Subject<'_, 'a>, entry: &FullVolume, symptom: Option<Fa
         if entry.counts_inodes {
             fault("delete files that are not needed, however small, or move the data to a larger volume")
         } else if is_shared {
-            fault("delete data, or free space on its disk, which is larger than the claim and may hold other data")
+            fault("free space on its disk, which other data shares; `coracle status` on its node names what fills it")
         } else {
             fault("delete data, or raise spec.resources.requests.storage if its class allows expansion").edit()
         }
