@@ -157,6 +157,11 @@ impl Offsite {
         let readers = self.under_every_key(&files.storage)?;
         let reader = |key: Option<&str>| readers.iter().find(|it| key == Some(it.keys.id.as_str()));
         indexes.retain(|it| reader(it.key).is_some() && copies.contains(it.copy));
+        // A former key may have been stolen, so it vouches for images only until a point under the present one lists them.
+        let is_present = |it: &Companion| it.key == Some(files.keys.id.as_str());
+        if indexes.iter().any(is_present) {
+            indexes.retain(is_present);
+        }
         indexes.truncate(MAX_INDEXES);
         let (mut names, mut found) = (HashSet::new(), Vec::new());
         for companion in indexes {
