@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::assert_eventually;
 use crate::harness::{Background, Host, binary};
 
-/// Its resolver is on loopback, as that of systemd-resolved is.
+/// Its resolver is on loopback, as that of systemd-resolved is. The overlay hides an installation on the real machine.
 const SETUP: &str = r#"
 cd "$0"
 mkdir -m 755 etc etc-work lib log home bin clusters
@@ -18,7 +18,7 @@ mount -t tmpfs -o mode=755 run /run
 mount -t overlay -o "lowerdir=/etc,upperdir=$0/etc,workdir=$0/etc-work" etc /etc
 mount --bind lib /var/lib
 mount --bind log /var/log
-rm /etc/resolv.conf
+rm -rf /etc/resolv.conf /etc/coracle
 echo nameserver 127.0.0.53 >/etc/resolv.conf
 echo 0 >/proc/sys/net/ipv4/ip_forward
 echo 0 >/proc/sys/net/ipv4/conf/all/accept_redirects
