@@ -5,7 +5,7 @@ mod containerd;
 mod ids;
 mod oci;
 
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -65,8 +65,8 @@ fn start_workload(server: &Server, name: &str, image: &str, class: Option<&str>)
     web["readinessProbe"] = json!({"exec": {"command": ["/bin/busybox", "true"]}, "timeoutSeconds": 10});
     web["securityContext"] = json!({"runAsUser": 1000, "runAsGroup": 2000, "readOnlyRootFilesystem": true});
     web["env"] = json!([{"name": "GREETING", "value": "hello"}]);
-    // containerd passes input on before it has connected the output.
-    let mut reader = container("reader", image, "trap exit TERM; read line; busybox sleep 1; echo got $line; exit 3");
+    let script = "trap exit TERM; while read line && [ $line != end ]; do echo got $line; done; echo bye; exit 3";
+    let mut reader = container("reader", image, script);
     reader["stdin"] = json!(true);
     let spec = json!({"runtimeClassName": class, "terminationGracePeriodSeconds": 5, "initContainers": [init],
         "containers": [web, reader], "volumes": [{"name": "v", "emptyDir": {}}]});
@@ -115,8 +115,18 @@ fn use_workload(server: &mut Server, name: &str) {
     let mut attach = server.kubectl_command(&["attach", "-qi", name, "-c", "reader"]);
     let mut attach = attach.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut input = attach.stdin.take().unwrap();
-    input.write_all(b"this\n").unwrap();
-    assert_eq!(String::from_utf8(attach.wait_with_output().unwrap().stdout).unwrap().trim(), "got this");
+    // containerd passes input on before it has connected the output, so the first replies can be lost.
+    let mut output = BufReader::new(attach.stdout.take().unwrap()).lines();
+    let reply = std::thread::spawn(move || (output.next(), output));
+    assert_eventually!(60, "a reply", {
+        input.write_all(b"this\n").unwrap();
+        reply.is_finished().then_some(()).ok_or("none yet".to_owned())
+    });
+    let (line, rest) = reply.join().unwrap();
+    assert_eq!(line.unwrap().unwrap(), "got this");
+    input.write_all(b"end\n").unwrap();
+    assert_eq!(rest.map(Result::unwrap).last().as_deref(), Some("bye"));
+    attach.wait().unwrap();
     let restart =
         "{range .status.containerStatuses[?(@.name=='reader')]}{.restartCount} {.lastState.terminated.exitCode}{end}";
     await_field(server, &pod, restart, "1 3");
