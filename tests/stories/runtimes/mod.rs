@@ -93,13 +93,16 @@ fn use_workload(server: &mut Server, name: &str) {
     assert!(refused.contains("Read-only") && refused.ends_with("exit code 4"), "{refused}");
     assert_eq!(converse(server, &["exec", "-i", name, "-c", "web", "--", "/bin/busybox", "cat"], "input"), "input");
     let kubectl = format!("kubectl --kubeconfig {}", server.kubeconfig().display());
-    let in_terminal = format!("{kubectl} exec -it {name} -c web -- /bin/busybox sh -c 'test -t 0 && echo terminal'");
+    // The command stays until its output has arrived, since crun prints what it has not yet copied at an exit as an error.
+    let in_terminal =
+        format!("{kubectl} exec -it {name} -c web -- /bin/busybox sh -c 'test -t 0 && echo terminal && read line'");
     let mut script = server.host.command("script");
     let output = script.args(["-qc", &in_terminal, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
     let mut script = output.unwrap();
-    let _open = script.stdin.take();
-    let shown = String::from_utf8(script.wait_with_output().unwrap().stdout).unwrap();
-    assert_eq!(shown.trim(), "terminal");
+    let (mut keys, mut shown) = (script.stdin.take().unwrap(), BufReader::new(script.stdout.take().unwrap()).lines());
+    assert_eq!(shown.next().unwrap().unwrap().trim(), "terminal");
+    keys.write_all(b"\n").unwrap();
+    script.wait().unwrap();
 
     assert_eq!(server.fetch(&format!("http://{ip}:8080/"), false).as_deref(), Ok("page"));
     let mut forward = server.kubectl_command(&["port-forward", name, "18080:8080"]);
