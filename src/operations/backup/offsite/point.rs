@@ -157,18 +157,21 @@ impl Offsite {
         let readers = self.under_every_key(&files.storage)?;
         let reader = |key: Option<&str>| readers.iter().find(|it| key == Some(it.keys.id.as_str()));
         indexes.retain(|it| reader(it.key).is_some() && copies.contains(it.copy));
-        // A former key may have been stolen, so it vouches for images only until a point under the present one lists them.
-        let is_present = |it: &Companion| it.key == Some(files.keys.id.as_str());
-        if indexes.iter().any(is_present) {
-            indexes.retain(is_present);
-        }
-        indexes.truncate(MAX_INDEXES);
+        let (present, former): (Vec<_>, Vec<_>) =
+            indexes.into_iter().partition(|it| it.key == Some(files.keys.id.as_str()));
         let (mut names, mut found) = (HashSet::new(), Vec::new());
-        for companion in indexes {
-            let Some(reader) = reader(companion.key) else { continue };
-            let listed = reader.read_index(companion.copy).await?.unwrap_or_default().files;
-            let is_new = |it: &File| it.kind == Kind::Node && names.insert((it.name.clone(), it.note.clone()));
-            found.extend(listed.into_iter().filter(is_new));
+        for group in [present, former] {
+            for companion in group.into_iter().take(MAX_INDEXES) {
+                let Some(reader) = reader(companion.key) else { continue };
+                let listed = reader.read_index(companion.copy).await?.unwrap_or_default().files;
+                let is_new = |it: &File| it.kind == Kind::Node && names.insert((it.name.clone(), it.note.clone()));
+                found.extend(listed.into_iter().filter(is_new));
+            }
+            // A former key may have been stolen, so it vouches for images only until a point under the present one lists them.
+            // The point of a witness lists none.
+            if !found.is_empty() {
+                break;
+            }
         }
         Ok(found)
     }
