@@ -92,7 +92,7 @@ fn use_workload(server: &mut Server, name: &str) {
     let refused = exec(server, name, "echo > /file || exit 4").unwrap_err();
     assert!(refused.contains("Read-only") && refused.ends_with("exit code 4"), "{refused}");
     assert_eq!(converse(server, &["exec", "-i", name, "-c", "web", "--", "/bin/busybox", "cat"], "input"), "input");
-    let kubectl = format!("kubectl --kubeconfig {}", server.kubeconfig().display());
+    let kubectl = format!("timeout --foreground 120 kubectl --kubeconfig {}", server.kubeconfig().display());
     // The command stays until its output has arrived, since crun prints what it has not yet copied at an exit as an error.
     let in_terminal =
         format!("{kubectl} exec -it {name} -c web -- /bin/busybox sh -c 'test -t 0 && echo terminal && read line'");
