@@ -38,14 +38,20 @@ pub async fn serve(data_dir: &Path) -> io::Result<()> {
 pub(super) async fn serve_at(socket: &Path) -> io::Result<()> {
     let listener = crate::grpc::listen(socket)?;
     loop {
-        let Ok((mut stream, _)) = listener.accept().await else {
-            tokio::time::sleep(REQUEST_TIMEOUT).await;
-            continue;
+        let mut stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                tracing::warn!(%error, "failed to accept a request for room");
+                tokio::time::sleep(REQUEST_TIMEOUT).await;
+                continue;
+            }
         };
         let mut text = Vec::new();
+        // A request that is late or cut off fails to decode.
         let _ = tokio::time::timeout(REQUEST_TIMEOUT, (&mut stream).take(REQUEST_MAX).read_to_end(&mut text)).await;
-        if let Ok((directory, bytes, inodes)) = json::from_slice::<(PathBuf, u64, u64)>(&text) {
-            Box::pin(make_room(directory, Amount { bytes, inodes })).await;
+        match json::from_slice::<(PathBuf, u64, u64)>(&text) {
+            Ok((directory, bytes, inodes)) => Box::pin(make_room(directory, Amount { bytes, inodes })).await,
+            Err(error) => tracing::warn!(%error, "ignoring an unreadable request for room"),
         }
     }
 }
