@@ -101,9 +101,6 @@ impl Server {
         if settings.terminated_pods_kept > usize::from(coracle_controllers::TERMINATED_PODS_KEPT) {
             api.footprints().keep_finished_pods();
         }
-        if !settings.ingress {
-            api.footprints().disable_ingress();
-        }
         crate::bundled_kinds::attach(&api, &settings);
         security.attach(&api, &cluster.address);
         if let Some(auditor) = &auditor {

@@ -95,7 +95,7 @@ pub fn limit(store: &Store, namespace: &str, weight: Weight) -> Result<Weight, S
     Ok(base + Weight::allowance(LIMIT_PER_NODE * nodes.count))
 }
 
-pub fn below(start: Bytes) -> RangeRequest {
+fn below(start: Bytes) -> RangeRequest {
     RangeRequest { end: prefix_end(&start), start, ..RangeRequest::default() }
 }
 

@@ -71,7 +71,7 @@ fn secret(json: &str) -> u64 {
     }
 }
 
-pub fn ingress(json: &str) -> u64 {
+fn ingress(json: &str) -> u64 {
     let (mut hosts, mut paths, mut regexes) = (BTreeSet::new(), 0_u64, 0_u64);
     for rule in scan::items(member(json, &["spec", "rules"])) {
         hosts.insert(member(rule, &["host"]));

@@ -11,7 +11,7 @@
 //! | here | which account a write is charged to; refusals |
 //! | `weight` | what one object counts |
 //! | `derived` | what compiled routes, certificates and expressions add to the total |
-//! | `routing` | which routes are served, and which Secrets and ConfigMaps they name |
+//! | `routing` | which Secrets and ConfigMaps the routes name |
 //! | `account` | when an account is full, and when it is counted again |
 //! | `census` | counting in the store; the limit |
 //! | `finished` | deleting finished pods to make room |
@@ -99,11 +99,6 @@ impl Footprints {
         self.keeps_finished_pods.store(true, Ordering::Relaxed);
     }
 
-    /// Takes out of the total what the built-in ingress would derive.
-    pub fn disable_ingress(&self) {
-        self.routing.is_disabled.store(true, Ordering::Relaxed);
-    }
-
     /// The limits at which this server has refused writes lately.
     pub fn findings(&self) -> Vec<Finding> {
         let entries = self.entries.lock();
@@ -139,7 +134,7 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
         return check_overrides(value);
     }
     let scope = scope(call);
-    // Most of these are heartbeats, which are not worth weighing. A shorter route can be served, or name a larger object.
+    // Most of these are heartbeats, which are not worth weighing. A shorter route can weigh more, or name a larger object.
     if scope.is_none() && Role::of(resource) != Role::Route && stored.is_some_and(|stored| value.len() <= stored.len())
     {
         return Ok(());
@@ -151,7 +146,7 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
     let weight = form.weigh(value).saturating_sub(stored.map_or(Weight::ZERO, |stored| form.weigh(stored)));
     let is_small = SMALL_GROWTH.covers(weight);
     let routing = &call.server.footprints().routing;
-    let derived = routing.growth(call.server.backend().store(), resource, value, stored).map_err(Status::internal)?;
+    let derived = routing.growth(call.server.backend().store(), resource, value, stored);
     // Of a definition, the total counts the stored bytes.
     let with_derived = weight + Weight { memory: derived.weight, stored: derived.weight };
     let is_free =

@@ -1,26 +1,17 @@
-//! Which routes the built-in proxy serves, and which Secrets and ConfigMaps they name. Nothing is derived from the others.
+//! Which Secrets and ConfigMaps the routes name. Nothing is derived from the others.
 //!
-//! In doubt, an object counts. So does every route of the Gateway API, because a tenant can hand all of them to the proxy by one
-//! write of their Gateway.
+//! Every route counts, whatever its class and even while the ingress is disabled. A restart, the deletion of an IngressClass, or one
+//! write of a Gateway or of the ingress's settings can hand all of them to the built-in proxy, and the total cannot refuse those.
 
-use super::census::{self, SYSTEM};
+use super::census::SYSTEM;
 use super::derived::{self, member};
 use crate::kinds::resources::Resource;
 use coracle_apimachinery::{json, scan};
 use coracle_storage::objects::prefix;
-use coracle_store::{Store, StoreError};
-use coracle_tasks::budget;
+use coracle_store::Store;
 use parking_lot::Mutex;
-use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-const NETWORKING: &str = "networking.k8s.io";
-const CONTROLLER: &str = "coracle.io/ingress";
-/// The classes that can be served without an IngressClass.
-const IMPLIED_CLASSES: [&str; 3] = ["coracle", "traefik", "nginx"];
-/// The leader sets it on every Ingress that is served.
-const SERVED_ANNOTATION: &str = "coracle.io/ingress-addresses";
 /// No kind names an object deeper in its `spec`.
 const DEPTH_MAX: usize = 5;
 /// The bytes of an entry in [`Names`], without its name.
@@ -32,7 +23,6 @@ pub type Names = BTreeMap<String, u64>;
 /// What this server knows about the use of objects.
 #[derive(Default)]
 pub struct Routing {
-    pub is_disabled: AtomicBool,
     known: Mutex<Known>,
 }
 
@@ -53,20 +43,14 @@ pub struct Tally {
 
 /// Weighs stored objects by their use. It must get the Secrets and ConfigMaps last.
 pub struct Survey {
-    /// `None` while the ingress is disabled.
-    classes: Option<Classes>,
     routes: Tally,
     earlier: Names,
 }
-
-/// Whether each IngressClass is ours.
-struct Classes(BTreeMap<String, bool>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// A route, or an object that configures routes.
     Route,
-    Class,
     /// A Secret or a ConfigMap.
     Data,
     Unrelated,
@@ -76,8 +60,7 @@ impl Role {
     pub fn of(resource: &Resource) -> Self {
         match (&*resource.group, &*resource.kind) {
             ("", "Secret" | "ConfigMap") => Self::Data,
-            (NETWORKING, "IngressClass") => Self::Class,
-            (NETWORKING, "Ingress") => Self::Route,
+            ("networking.k8s.io", "Ingress") => Self::Route,
             (group, _) if super::weight::ROUTING_GROUPS.contains(&group) => Self::Route,
             _ => Self::Unrelated,
         }
@@ -86,51 +69,31 @@ impl Role {
 
 impl Routing {
     /// What storing `value` in place of `stored` adds to the derived bytes. Pass its names to [`Routing::admit`].
-    pub fn growth(
-        &self,
-        store: &Store,
-        resource: &Resource,
-        value: &[u8],
-        stored: Option<&[u8]>,
-    ) -> Result<Tally, StoreError> {
+    pub fn growth(&self, store: &Store, resource: &Resource, value: &[u8], stored: Option<&[u8]>) -> Tally {
         let difference = |weigh: &dyn Fn(&[u8]) -> u64| Tally {
             weight: weigh(value).saturating_sub(stored.map_or(0, weigh)),
             names: Names::new(),
         };
-        let (mut new, mut old) = (Tally::default(), Tally::default());
         match Role::of(resource) {
-            Role::Unrelated => return Ok(difference(&|json| derived::weigh(resource, json))),
-            _ if self.is_disabled.load(Ordering::Relaxed) => {}
+            Role::Unrelated => difference(&|json| derived::weigh(resource, json)),
             Role::Data => {
                 let (hosts, is_counted) = self.hosts(&key(value));
                 // A route that another server has admitted may name it. The next count corrects an estimate that is too high.
-                return Ok(difference(&|json| match hosts {
+                difference(&|json| match hosts {
                     Some(hosts) => derived::named(json, hosts),
                     None if is_counted || resource.kind == "Secret" => derived::weigh(resource, json),
                     None => derived::data(json),
-                }));
+                })
             }
             Role::Route => {
-                let classes = Classes::read(store)?;
-                new.add_if_served(&classes, resource, value);
+                let (mut new, mut old) = (Tally::default(), Tally::default());
+                new.add(derived::weigh(resource, value), value);
                 if let Some(stored) = stored {
-                    old.add_if_served(&classes, resource, stored);
+                    old.add(derived::weigh(resource, stored), stored);
                 }
+                self.with_data(store, new, &old)
             }
-            // Its controller is immutable, so only its creation adopts Ingresses.
-            Role::Class if stored.is_none() && is_ours(value) => {
-                let (classes, name) = (Classes::read(store)?, scan::text(value, &["metadata", "name"]));
-                budget::off_workers(|| {
-                    census::visit(store, prefix(NETWORKING, "ingresses", "").as_bytes(), &mut |row| {
-                        if class_of(&row.value) == name && !classes.serves(&row.value) {
-                            new.add(derived::ingress(text(&row.value)), &row.value);
-                        }
-                    })
-                })?;
-            }
-            Role::Class => {}
         }
-        Ok(self.with_data(store, new, &old))
     }
 
     /// What `new` adds to `old`, including the data of the objects that it names.
@@ -170,10 +133,8 @@ impl Routing {
         (entries.reduce(u64::saturating_add), known.counted.is_some())
     }
 
-    pub fn begin_count(&self, store: &Store) -> Result<Survey, StoreError> {
-        let earlier = self.known.lock().admitted.clone();
-        let classes = if self.is_disabled.load(Ordering::Relaxed) { None } else { Some(Classes::read(store)?) };
-        Ok(Survey { classes, routes: Tally::default(), earlier })
+    pub fn begin_count(&self) -> Survey {
+        Survey { routes: Tally::default(), earlier: self.known.lock().admitted.clone() }
     }
 
     pub fn end_count(&self, survey: Survey) {
@@ -186,14 +147,13 @@ impl Routing {
 impl Survey {
     /// The bytes that are derived from a stored object.
     pub fn weigh(&mut self, resource: &Resource, namespace: &str, json: &[u8]) -> u64 {
-        match (Role::of(resource), &self.classes) {
-            (Role::Unrelated, _) => derived::weigh(resource, json),
-            (Role::Class, _) | (_, None) => 0,
-            (Role::Route, Some(classes)) => {
-                self.routes.add_if_served(classes, resource, json);
+        match Role::of(resource) {
+            Role::Unrelated => derived::weigh(resource, json),
+            Role::Route => {
+                self.routes.add(derived::weigh(resource, json), json);
                 std::mem::take(&mut self.routes.weight)
             }
-            (Role::Data, _) => match self.routes.names.get(&key(json)) {
+            Role::Data => match self.routes.names.get(&key(json)) {
                 Some(hosts) => derived::named(json, *hosts),
                 // Routes use the default certificate and those of resolvers without naming them.
                 None if namespace == SYSTEM => derived::weigh(resource, json),
@@ -203,33 +163,7 @@ impl Survey {
     }
 }
 
-impl Classes {
-    fn read(store: &Store) -> Result<Self, StoreError> {
-        let rows = store.range(&census::below(prefix(NETWORKING, "ingressclasses", "").into()))?.kvs;
-        let mut classes = BTreeMap::new();
-        for row in rows {
-            let name = scan::text(&row.value, &["metadata", "name"]).unwrap_or_default();
-            classes.insert(name.into_owned(), is_ours(&row.value));
-        }
-        Ok(Self(classes))
-    }
-
-    fn serves(&self, ingress: &[u8]) -> bool {
-        let Some(class) = class_of(ingress) else { return true };
-        self.0.get(&*class).copied().unwrap_or_else(|| {
-            IMPLIED_CLASSES.contains(&&*class)
-                || scan::find(ingress, &["metadata", "annotations", SERVED_ANNOTATION]).is_some()
-        })
-    }
-}
-
 impl Tally {
-    fn add_if_served(&mut self, classes: &Classes, resource: &Resource, json: &[u8]) {
-        if resource.group != NETWORKING || classes.serves(json) {
-            self.add(derived::weigh(resource, json), json);
-        }
-    }
-
     fn add(&mut self, weight: u64, json: &[u8]) {
         self.weight += weight;
         let json = text(json);
@@ -279,15 +213,6 @@ impl Tally {
         let name = written.rsplit('/').next().unwrap_or_default().trim();
         *self.names.entry(format!("{}/{name}", namespace.trim_matches('"'))).or_default() += hosts;
     }
-}
-
-fn is_ours(class: &[u8]) -> bool {
-    scan::text(class, &["spec", "controller"]).is_some_and(|controller| controller == CONTROLLER)
-}
-
-fn class_of(ingress: &[u8]) -> Option<Cow<'_, str>> {
-    let annotated = scan::text(ingress, &["metadata", "annotations", "kubernetes.io/ingress.class"]);
-    annotated.filter(|name| !name.is_empty()).or_else(|| scan::text(ingress, &["spec", "ingressClassName"]))
 }
 
 /// The key of an object in [`Names`].

@@ -336,7 +336,7 @@ fn count(server: &ApiServer, limit: u64) -> Result<Count, StoreError> {
     let kinds: BTreeMap<(bool, Bytes), _> =
         resources.map(|resource| ((Role::of(resource) == Role::Data, resource.collection_key("")), resource)).gather();
     let (store, routing) = (server.backend().store(), &server.footprints().routing);
-    let mut survey = routing.begin_count(store)?;
+    let mut survey = routing.begin_count();
     let mut namespaces = BTreeMap::<String, u64>::new();
     let mut scale = Scale::default();
     for ((_, prefix), resource) in kinds {
@@ -358,7 +358,7 @@ fn count(server: &ApiServer, limit: u64) -> Result<Count, StoreError> {
 pub struct Scale(SizeEstimator);
 
 impl Scale {
-    /// The bytes that an object counts against the limit of all objects, if all routes and certificates are in use.
+    /// The bytes that an object counts against the limit of all objects, if all certificates are in use.
     pub fn weigh(&mut self, resource: &Resource, namespace: &str, json: &[u8]) -> u64 {
         self.cached(resource, namespace, json) + derived::weigh(resource, json)
     }
@@ -514,16 +514,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn ingresses_that_nothing_serves_add_nothing_until_a_class_adopts_them() {
-        let class = |controller: &str| json!({"metadata": {"name": "other"}, "spec": {"controller": controller}});
-        let h = small_cluster().await;
-        assert_eq!(fill_with_ingresses(&h, "other").await, 400);
-        assert_eq!(h.post(CLASSES, class("coracle.io/ingress")).await.0, 403);
-        assert_eq!(h.post(CLASSES, class("example.com/other")).await.0, 201);
-
-        let h = small_cluster().await;
-        h.server.footprints().disable_ingress();
-        assert_eq!(fill_with_ingresses(&h, "coracle").await, 400);
+    async fn ingresses_of_another_controller_fill_the_total_because_they_can_be_adopted() {
+        for name in ["nginx", "other"] {
+            let h = small_cluster().await;
+            let class = json!({"metadata": {"name": name}, "spec": {"controller": "example.com/other"}});
+            assert_eq!(h.post(CLASSES, class).await.0, 201);
+            let created = fill_with_ingresses(&h, name).await;
+            assert!((80..200).contains(&created), "{name}: {created}");
+            assert_eq!(h.send("DELETE", &format!("{CLASSES}/{name}"), &[], Value::Null).await.0, 200);
+        }
     }
 
     #[tokio::test(start_paused = true)]
