@@ -2,6 +2,8 @@
 //!
 //! It is one key in the store, so the cluster checks once under any leader, and every server reports the result.
 
+use std::collections::BTreeSet;
+
 use coracle_auth::pki::ClusterKey;
 use coracle_raft::Node;
 use coracle_store::{Op, Txn};
@@ -9,7 +11,7 @@ use jiff::{SignedDuration, Timestamp};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use crate::offsite::Offsite;
+use crate::offsite::{Offsite, files};
 
 const KEY: &str = "/coracle/backup-check";
 pub const INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24);
@@ -42,6 +44,8 @@ pub struct Record {
     pub passed: Option<Timestamp>,
     /// That of the last check that has ended.
     pub fault: Option<Fault>,
+    /// The URLs of the objects that did not open. The next point of any server replaces them.
+    pub(crate) damaged: BTreeSet<String>,
 }
 
 impl Record {
@@ -68,8 +72,11 @@ impl Record {
     pub fn begin(last: Option<Record>, fingerprint: String, now: Timestamp) -> Record {
         let record = match last {
             Some(last) if last.fingerprint == fingerprint => last,
-            other => Record { fingerprint, changed: other.map(|_| now), ..Record::default() },
+            Some(last) => Record { fingerprint, changed: Some(now), damaged: last.damaged, ..Record::default() },
+            None => Record { fingerprint, ..Record::default() },
         };
+        // The check forgets those that open now, and its end records the others again.
+        files::recall_damage(record.damaged.clone());
         Record { attempted: now, misses: record.misses.saturating_add(1), ..record }
     }
 
@@ -81,8 +88,8 @@ impl Record {
     #[must_use]
     pub fn end(self, fault: Option<Fault>, now: Timestamp) -> Record {
         match fault {
-            None => Record { misses: 0, passed: Some(now), fault, ..self },
-            Some(_) => Record { fault, ..self },
+            None => Record { misses: 0, passed: Some(now), fault, damaged: BTreeSet::new(), ..self },
+            Some(_) => Record { fault, damaged: files::known_damage(), ..self },
         }
     }
 

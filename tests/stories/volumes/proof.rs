@@ -50,14 +50,15 @@ fn one_command_backs_up_everything_and_checks_prove_it() {
     assert_eq!(std::fs::read_dir(server.data_dir().join("server/staging")).unwrap().count(), 0);
 
     // The size stays, so only a check that reads the file notices.
-    let overwrite = "f=$(find files -type f -size +8 | head -n1); cp $f ../saved; echo $f >../name
+    let overwrite = "f=$(find files -type f -size +8 | head -n1)
         printf 12345678 | dd of=$f bs=1 seek=2000 conv=notrunc";
     run(Command::new("sh").current_dir(&folder).args(["-ec", overwrite]));
     let error = server.coracle(&["backup", "--check"]).unwrap_err();
     assert!(error.contains("cannot be restored"), "{error}");
     assert!(has(&site.status(), "problems", "backup-check-failed"));
-    run(Command::new("sh").current_dir(&folder).args(["-ec", "cp ../saved $(cat ../name)"]));
 
+    // The next point replaces the damaged file, although the process that found it is gone.
+    site.restart(0);
     std::fs::write(&passphrase, "another long passphrase").unwrap();
     let proven = await_backup(&site, "the new passphrase is proven", |backup| backup["proven"].is_string());
     assert_ne!(proven["backup"]["point"], status["backup"]["point"]);

@@ -42,6 +42,18 @@ const MAX_DAMAGED: usize = 1000;
 /// in the reading, and nothing else may have their content.
 static DAMAGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
+/// The URLs of the objects that this server knows to be damaged.
+pub(crate) fn known_damage() -> BTreeSet<String> {
+    DAMAGED.lock().clone()
+}
+
+/// Adds what a check has found on another server, or before a restart.
+pub(crate) fn recall_damage(urls: BTreeSet<String>) {
+    let mut damaged = DAMAGED.lock();
+    let room = MAX_DAMAGED.saturating_sub(damaged.len());
+    damaged.extend(urls.into_iter().take(room));
+}
+
 /// The sizes of the pieces that a destination has, by name.
 pub(super) type Present = HashMap<String, u64>;
 

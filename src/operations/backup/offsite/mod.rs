@@ -20,6 +20,7 @@
 //! | [`contents`] | the other files of a server and of the nodes |
 //! | [`index`] | the list of a point's files |
 //! | `keys` | their names and their encryption |
+//! | `former_keys` | what the keys from before a CA rotation still open |
 //! | [`files`] | sending, reading and erasing them |
 //! | `collection` | deletes those that no point needs |
 //! | `upload` | takes a point |
@@ -38,6 +39,7 @@ mod credentials;
 pub mod destination;
 pub mod files;
 mod folder;
+mod former_keys;
 mod http;
 pub mod index;
 mod keys;

@@ -14,7 +14,6 @@ use super::Offsite;
 use super::collection::Companion;
 use super::files::{Files, Stream};
 use super::index::{File, Index, Kind, Total};
-use super::keys::Keys;
 use super::storage::Storage;
 use crate::snapshots::make_dir;
 
@@ -72,10 +71,7 @@ impl Point {
                 }
                 let pieces = self.files.read_part(shared.clone(), part.clone());
                 if let Err(error) = pieces.try_for_each(|_| std::future::ready(Ok(()))).await {
-                    checked.faults.push(format!(
-                        "{}: {error} (the next point of the server that found this replaces it)",
-                        file.name
-                    ));
+                    checked.faults.push(format!("{}: {error}", file.name));
                     break;
                 }
                 checked.read_bytes += part.size;
@@ -154,7 +150,11 @@ impl Offsite {
         // The index of a running or failed upload may list files that do not exist.
         let copies: HashSet<String> = files.storage.objects("").await?.into_iter().map(|object| object.name).collect();
         let mut indexes: Vec<_> = objects.iter().filter_map(|object| Companion::parse(&object.name)).collect();
-        let readers = self.under_every_key(&files.storage)?;
+        let readers = if self.supersedes_others(&files.keys)? {
+            vec![files.clone()]
+        } else {
+            self.under_every_key(&files.storage)?
+        };
         let reader = |key: Option<&str>| readers.iter().find(|it| key == Some(it.keys.id.as_str()));
         indexes.retain(|it| reader(it.key).is_some() && copies.contains(it.copy));
         let (present, former): (Vec<_>, Vec<_>) =
@@ -167,8 +167,7 @@ impl Offsite {
                 let is_new = |it: &File| it.kind == Kind::Node && names.insert((it.name.clone(), it.note.clone()));
                 found.extend(listed.into_iter().filter(is_new));
             }
-            // A former key may have been stolen, so it vouches for images only until a point under the present one lists them.
-            // The point of a witness lists none.
+            // A server without a majority cannot record that its point supersedes the former keys.
             if !found.is_empty() {
                 break;
             }
@@ -200,15 +199,6 @@ impl Offsite {
             }
         }
         Ok(self.files(storage)?.read(file))
-    }
-
-    /// The present key comes first.
-    fn under_every_key(&self, storage: &Arc<dyn Storage>) -> anyhow::Result<Vec<Files>> {
-        let server = self.server()?;
-        let cluster = server.identity()?.context("this server has not received the cluster's state yet")?;
-        let files =
-            |secret: &String| Ok(Files { storage: storage.clone(), keys: Arc::new(Keys::new(&cluster.uid, secret)?) });
-        server.keys()?.backup_secrets().iter().map(files).collect()
     }
 
     /// A file of the registry, from the directory of the snapshots or else from the destination.

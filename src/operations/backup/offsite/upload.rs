@@ -14,14 +14,14 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use super::catalog::{self, Upload};
-use super::files::Files;
+use super::files::{self, Files};
 use super::index::{File, Index, Kind, Total};
 use super::keys::{self, Scanned};
 use super::name::CopyName;
 use super::source::Staging;
 use super::storage::is_denied;
 use super::{Offsite, record, seal};
-use crate::snapshots;
+use crate::{proof, snapshots};
 
 /// Held by an upload and by a collection, as `collection` requires.
 pub(super) static AT_DESTINATION: Mutex<()> = Mutex::const_new(());
@@ -134,6 +134,12 @@ impl Offsite {
         if let Err(error) = storage.write(&catalog::object_name(&name.owner), serde_json::to_vec(&catalog)?).await {
             tracing::warn!(%error, "failed to upload the catalog; a restore may need the full name of a copy");
         }
+        if self.is_regular()
+            && index.files.iter().any(|file| file.kind == Kind::Node)
+            && let Err(error) = self.note_listed_images(&files).await
+        {
+            tracing::warn!(%error, "failed to record the key of the recovery point");
+        }
         // A purge may have met a destination that was away, or an upload that was running.
         if let Err(error) = async { files.erase(&self.purged().await?).await }.await {
             tracing::warn!(%error, "failed to erase purged images at the destination");
@@ -168,6 +174,7 @@ impl Offsite {
         let (place, now) = (files.storage.url(&files.index_name("")), Timestamp::now());
         let sent = sent.filter(|sent| sent.place == place && now.duration_since(sent.confirmed).abs() < BLIND_TRUST);
         let trusted = sent.as_ref().map_or(&[][..], |sent| sent.files.as_slice());
+        files::recall_damage(proof::Record::read(&self.server()?.node).unwrap_or_default().damaged);
         let stored = match files.store(&name.to_string(), &index, &self.contents, trusted).await {
             Ok(stored) => stored,
             Err(error) => {

@@ -102,7 +102,7 @@ impl NodeImages {
         {
             self.pull_restic(restic, &mut reports).await;
         }
-        let has_catalog = earlier.is_some();
+        let has_predecessor = earlier.is_some() || admin.cluster.keyring.keys.current().generation > 0;
         let (catalog, omitted) = earlier.unwrap_or_default().renew(&demand, &reports, admin.cluster.node.cluster());
         let (mut layers, mut images) = (BTreeMap::new(), BTreeMap::<String, Vec<String>>::new());
         for NodeCopy { node, image, .. } in &catalog.copies {
@@ -114,8 +114,8 @@ impl NodeImages {
             }
         }
         let mut files: Vec<File> = layers.into_values().collect();
-        // An empty catalog is needed to supersede the earlier one.
-        if has_catalog || catalog != Catalog::default() {
+        // An empty catalog is needed to supersede the earlier one, and any that is forged with the key of a former CA.
+        if has_predecessor || catalog != Catalog::default() {
             files.push(File::of_node(CATALOG, Hasher::new().hex(), 0, serde_json::to_string(&catalog)?));
         }
         let advice = catalog.advice(&demand, &reports);
