@@ -4,9 +4,11 @@ use coracle_common::evidence::volume::NodeVolume;
 use coracle_common::findings::Code;
 
 use super::detail;
+use super::pods::Subject;
 use crate::cluster::Cluster;
-use crate::faults::{Fault, Faults};
+use crate::faults::{Fault, FaultId, Faults};
 use crate::kind::Kind;
+use crate::reference::Ref;
 
 pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
     for evidence in cluster.all_evidence() {
@@ -20,6 +22,36 @@ pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
             faults.add(fault(entry, &missing));
         }
     }
+}
+
+/// The claim without data that keeps a pod from being ready. The empty folder of a new machine exists, so the only evidence
+/// of it is the kubelet's refusal to mount it. That does not pass by itself, so it is reported at once.
+pub(super) fn of_pod<'a>(subject: &Subject<'_, 'a>, faults: &mut Faults<'a>) -> Option<FaultId> {
+    let Subject { cluster, pod, .. } = *subject;
+    if pod.ready_since().is_some() {
+        return None;
+    }
+    let claims = cluster.claims_of(pod);
+    if let Some(known) = claims.iter().find_map(|claim| faults.find(Code::VolumeMissing, *claim)) {
+        return Some(known);
+    }
+    // The event outlasts the refusal.
+    if pod.containers().any(|(_, status)| status.state.running.is_some()) {
+        return None;
+    }
+    let is_refused = |claim: &Ref<'a>| {
+        let hint = format!("`coracle volume restore {}/{}`", claim.namespace, claim.name);
+        let mut latest = cluster.events(&pod.metadata).take_while(|event| &*event.reason == "FailedMount");
+        // Only the name of a claim that exists is validated, and so fit for a command.
+        cluster.claims.contains_key(claim) && latest.any(|event| event.message.contains(&hint))
+    };
+    let refused: Vec<Ref<'a>> = claims.into_iter().filter(is_refused).collect();
+    let claim = *refused.first()?;
+    let names: Vec<String> = refused.iter().map(|it| format!("{}/{}", it.namespace, it.name)).collect();
+    let what = format!("has no data: its directory on the node {} is empty, missing or partly restored", pod.node_name);
+    let remedy = "mount the disk that holds it; if the data is lost, restore its backup";
+    let command = format!("coracle volume restore {}", names.join(" "));
+    Some(faults.add(Fault::new(Code::VolumeMissing, claim, what, remedy).command(Some(command)).critical()))
 }
 
 /// `all` are those of its namespace. The claims of a pod are restored only together, so the command names those that are alike.

@@ -6,7 +6,7 @@ use coracle_apimachinery::turns::WAITING;
 use coracle_common::findings::Code;
 
 use super::probes::FailingProbe;
-use super::{FORGOTTEN, OVERDUE, SETTLED, STUCK, containers, detail, duration, scheduling};
+use super::{FORGOTTEN, OVERDUE, SETTLED, STUCK, containers, detail, duration, missing_volumes, scheduling};
 use crate::cluster::Cluster;
 use crate::faults::{Fault, FaultId, Faults};
 use crate::kind::Kind;
@@ -109,7 +109,11 @@ impl<'a> Subject<'_, 'a> {
                 let fault = self.failed()?;
                 // A pod that exceeds a limit of its own is evicted from a healthy node too.
                 let is_of_node = self.is_evicted() && pod.status.message.starts_with("The node ");
-                return of_node.filter(|_| is_of_node).or_else(|| Some(faults.add(fault)));
+                // The node's finding would not say that a volume has cost this pod.
+                if is_of_node && of_node.is_some() && self.overgrown_volume().is_none() {
+                    return of_node;
+                }
+                return Some(faults.add(fault));
             }
             _ => {}
         }
@@ -123,6 +127,9 @@ impl<'a> Subject<'_, 'a> {
         }
         if pod.metadata.is_deleted() {
             return None;
+        }
+        if let Some(fault) = missing_volumes::of_pod(self, faults) {
+            return Some(fault);
         }
         if &*pod.status.phase != "Running"
             && let Some(fault) = self.claims(faults)
@@ -376,6 +383,12 @@ impl<'a> Subject<'_, 'a> {
         &*self.pod.status.reason == "Evicted"
     }
 
+    /// If the pod was evicted because a volume has outgrown its claim, the kubelet's message from the name of that claim on.
+    fn overgrown_volume(&self) -> Option<&'a str> {
+        let (_, rest) = self.pod.status.message.split_once("The volume of claim ")?;
+        (self.is_evicted() && rest.contains(" keeps growing ")).then_some(rest.trim_end())
+    }
+
     /// Jobs judge their failed pods, and other controllers replace them.
     fn failed(&self) -> Option<Fault<'a>> {
         let Subject { cluster, pod, owner } = *self;
@@ -390,6 +403,16 @@ impl<'a> Subject<'_, 'a> {
         let is_advice = if is_alone { ago > FORGOTTEN || is_interactive } else { !lacks_pods || ago > OVERDUE };
         if !is_alone && (ago > EVICTION_SHOWN || (is_advice && !self.is_evicted())) {
             return None;
+        }
+        if let Some(volume) = self.overgrown_volume() {
+            let what = format!(
+                "was stopped by the node {}, whose disk is nearly full: the volume of claim {volume}",
+                pod.node_name
+            );
+            let remedy = "delete files in that volume and have the program write less; if it needs the room, enlarge the \
+                          disk and raise spec.resources.requests.storage of the claim";
+            // It remains the cause for as long as the full disk keeps a replacement from starting.
+            return Some(self.fault(Code::PodEvicted, what, remedy).advice_if(is_advice && !lacks_pods));
         }
         let fault = if self.is_evicted() {
             let what = format!("was evicted{}", detail(&pod.status.message));

@@ -108,6 +108,26 @@ fn a_missing_volume_is_a_problem_without_a_pod_and_its_command_fits_its_backups(
 }
 
 #[test]
+fn a_pod_on_a_replaced_machine_gets_the_restore_at_once() {
+    let missing = "volume-missing PersistentVolumeClaim/data";
+    let refusal = "is empty on this new machine: mount its disk, or run `coracle volume restore shop/data`";
+    for phase in ["Pending", "Running"] {
+        let mut world = limited();
+        world.container("web-0", phase, json!({"state": {"waiting": {"reason": "ContainerCreating"}}}));
+        let unready = json!({"type": "Ready", "status": "False", "lastTransitionTime": ago(22)});
+        world.set(Kind::Pod, "web-0", json!({"status": {"conditions": [unready]}}));
+        let report = world.warn("web-0", "FailedMount", refusal).report();
+        assert_eq!(summary(&report), [missing], "{phase}");
+        assert_eq!(report.findings[0].command.as_deref(), Some("coracle volume restore shop/data"));
+    }
+    assert_eq!(limited().warn("web-0", "FailedMount", refusal).found(), NONE);
+
+    let mut world = crashing();
+    world.set(Kind::PersistentVolumeClaim, "data", json!({"spec": {"volumeName": "pv"}}));
+    assert_eq!(found(&world, "missingVolumes", json!({"claim": "data", "volume": "pv", "hasBackup": true})), [missing]);
+}
+
+#[test]
 fn a_claim_that_cannot_grow_does_not_hide_why_its_pod_waits() {
     let mut world = limited();
     world.container("web-0", "Pending", json!({"state": {"waiting": {"reason": "InvalidImageName"}}}));

@@ -64,6 +64,13 @@ fn a_node_under_pressure_explains_only_the_evictions_that_it_has_caused() {
     assert_eq!(traced(&world, Deployment, "web"), ["advice node-pressure Node/n1", "ok"]);
     let world = evicted("Usage of EmptyDir volume \"v\" exceeds the limit \"1Mi\". ");
     assert_eq!(world.found(), ["node-pressure Node/n1", "pod-evicted Pod/lone"]);
+    let growth = "claim log keeps growing beyond its 1 MiB and holds 30 MiB. Its data is kept.";
+    let world = evicted(&format!("The node was low on resource: ephemeral-storage. The volume of {growth} "));
+    assert_eq!(world.found(), ["node-pressure Node/n1", "pod-evicted Pod/lone"]);
+    let report = world.report();
+    let what = format!("pod shop/lone was stopped by the node n1, whose disk is nearly full: the volume of {growth}");
+    assert_eq!(report.findings[1].what, what);
+    assert!(report.findings[1].remedy.starts_with("delete files in that volume"), "{:?}", report.findings[1]);
 }
 
 #[test]
