@@ -184,9 +184,7 @@ impl Run {
         const SEE_STATUS: &str = "`coracle status` shows the cause to an administrator";
         let (kind, reason, message) = match (backup, result) {
             (Some(backup), Ok(Stored { flaw, pause_milliseconds, .. })) => {
-                let pause = pause_milliseconds
-                    .map(|pause| format!("; its pods were paused for {pause} ms"))
-                    .unwrap_or_default();
+                let pause = pause_milliseconds.map(pause_note).unwrap_or_default();
                 let message = format!("Backup {} is {}{pause}", backup.short_id(), backup.state.as_str());
                 self.result(format!("{claim}: {message}"));
                 match flaw {
@@ -658,5 +656,20 @@ fn with_marked_output(message: &str) -> String {
         Some((failure, "")) => failure.to_owned(),
         Some((failure, output)) => format!("{failure}: {}", mark(output)),
         None => message.to_owned(),
+    }
+}
+
+/// The node rounds the pause down.
+fn pause_note(milliseconds: u64) -> String {
+    let bound = if milliseconds == 0 { "less than " } else { "" };
+    format!("; its pods were paused for {bound}{} ms", milliseconds.max(1))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_pause_is_never_reported_as_zero() {
+        assert_eq!(super::pause_note(0), "; its pods were paused for less than 1 ms");
+        assert_eq!(super::pause_note(21), "; its pods were paused for 21 ms");
     }
 }

@@ -43,7 +43,12 @@ impl Coverage {
                 coverage.oldest = Some(coverage.oldest.map_or(time, |oldest| oldest.min(time)));
                 continue;
             }
-            let reason = if is_enabled { "it has no backup yet" } else { "the backups of volumes are turned off" };
+            // A volume that was filled from a backup has none of its own, although the repository has some under its name.
+            let reason = if is_enabled {
+                "no backup has been made since its volume was created or restored"
+            } else {
+                "the backups of volumes are turned off"
+            };
             coverage.lacking += 1;
             coverage.left_out.push(format!("{} is not backed up: {reason}", volume.claim));
         }
@@ -95,6 +100,7 @@ mod tests {
         assert_eq!((on.wanted.len(), on.backed_up, on.lacking, on.oldest), (4, 3, 2, Some(at(old))));
         let named: Vec<_> = on.left_out.iter().filter_map(|line| line.split(' ').next()).collect();
         assert_eq!(named, ["shop/young", "shop/share", "shop/cache"]);
+        assert!(on.left_out[0].ends_with("since its volume was created or restored"), "{:?}", on.left_out);
         let off = Coverage::of(&claims, None, false);
         assert_eq!((off.wanted.len(), off.backed_up, off.lacking, off.oldest), (0, 0, 5, None));
     }

@@ -9,6 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use crate::cluster::listed;
 use crate::inventory::{ReadyNodes, Records};
 use crate::record::{Claim, Operation, Order, Phase, State, Status, Whereabouts};
+use crate::refusal::Refusal;
 use crate::settings::{Destination, Settings};
 use crate::skipped::{Reason, Skipped};
 use crate::usage::Usage;
@@ -19,6 +20,10 @@ const NAMED_MAX: usize = 5;
 const AFFECTED_MAX: usize = 20;
 /// Findings about unclaimed backups, beside one that counts the rest.
 const UNCLAIMED_MAX: usize = 20;
+
+/// Precedes the command that restores a host's folder whose files are of unknown origin.
+const SUSPENDED: &str =
+    "backups are suspended until you accept the files with `coracle volume dismiss CLAIM`, or restore the data";
 
 /// The value of a metric for a claim.
 type Gauge<'a> = &'a dyn Fn(&Volume) -> i64;
@@ -140,8 +145,9 @@ impl Snapshot<'_> {
     }
 
     fn of_backups(&self, all: &mut Vec<Finding>) {
+        let groups = self.records.unclaimed.groups();
         // One cause, such as an unreachable bucket, is one finding.
-        let mut causes = BTreeMap::<String, (Code, Vec<&Volume>)>::new();
+        let mut causes = BTreeMap::<(String, Option<&str>), (Code, Vec<&Volume>)>::new();
         for volume in self.wanted() {
             let late = || {
                 (volume.is_overdue(self.settings, self.since(), self.now))
@@ -150,7 +156,10 @@ impl Snapshot<'_> {
             if let Some((code, cause)) =
                 flaw(volume).or_else(late).filter(|_| !self.is_lost(volume) || volume.status().stored.is_none())
             {
-                causes.entry(cause).or_insert((code, Vec::new())).1.push(volume);
+                let restore =
+                    self.suspender(volume).and_then(|it| groups.iter().find(|group| group.claims.contains(it)));
+                let key = (cause, restore.map(|group| group.command.as_str()));
+                causes.entry(key).or_insert((code, Vec::new())).1.push(volume);
             }
         }
         // Also of the others, since a mistyped opt-in leaves a claim out.
@@ -160,14 +169,27 @@ impl Snapshot<'_> {
                 all.push(about(Finding::coded(Code::VolumeBackupAnnotation, what, "correct it"), &[volume]));
             }
         }
-        for (cause, (code, volumes)) in causes {
+        for ((cause, restore), (code, volumes)) in causes {
             let what = format!("the backup of {} {cause}", named(&volumes));
+            if let Some(command) = restore {
+                all.push(about(Finding::coded(code, what, SUSPENDED).with_command(command.to_owned()), &volumes));
+                continue;
+            }
             let command = format!("coracle volume backup {}", arguments(&volumes[..volumes.len().min(NAMED_MAX)]));
             all.push(about(
                 Finding::coded(code, what, "correct the cause, and repeat it").with_command(command),
                 &volumes,
             ));
         }
+    }
+
+    /// The listed claim because of which another backup of the volume would be refused: its own, or one that shares its pods.
+    fn suspender(&self, volume: &Volume) -> Option<&Claim> {
+        let (entries, uid) = (&self.records.unclaimed.entries, volume.request.metadata.uid.as_ref());
+        let own = entries.iter().find(|entry| volume.is_host && Some(&entry.uid) == uid);
+        let message = volume.status().message;
+        let named = || entries.iter().find(|entry| message == Refusal::HostUnrestored(entry.claim.clone()).to_string());
+        own.or_else(named).map(|entry| &entry.claim)
     }
 
     fn of_skipped(&self, all: &mut Vec<Finding>) {
@@ -216,9 +238,7 @@ impl Snapshot<'_> {
         let groups = record.groups();
         for group in groups.iter().take(UNCLAIMED_MAX) {
             if group.has_other_files {
-                let remedy =
-                    "its backups are suspended; accept the files with `coracle volume dismiss CLAIM`, or restore it";
-                let finding = Finding::coded(Code::VolumeRecoveryFailed, group.to_string(), remedy);
+                let finding = Finding::coded(Code::VolumeRecoveryFailed, group.to_string(), SUSPENDED);
                 all.push(about_claims(finding.with_command(group.command.clone()), &Vec::from_iter(&group.claims)));
                 continue;
             }
@@ -510,6 +530,39 @@ mod tests {
             );
             assert!(metrics.contains(&line), "{line}{metrics}");
         }
+    }
+
+    #[test]
+    fn a_suspended_backup_gets_the_command_that_ends_the_suspension() {
+        let message = Refusal::HostUnrestored(crate::testing::claim()).to_string();
+        let failed = json!({"outcome": "failed", "message": message, "stored": "2026-03-10T07:00:00Z"});
+        let settings = settings();
+        let problems = |names: &[&str]| {
+            let entry = |name: &&str| {
+                let claim = json!({"namespace": "shop", "name": name});
+                json!({"claim": claim, "uid": name, "backup": "", "time": NOW, "needsGrant": false})
+            };
+            let entries: Vec<_> = names.iter().map(entry).collect();
+            let unclaimed = serde_json::from_value(json!({"entries": entries})).unwrap();
+            let snapshot = Snapshot {
+                settings: &settings,
+                is_drill: false,
+                volumes: ["data", "log"].map(|name| volume(name, &json!({}), &failed)).into(),
+                skipped: Vec::new(),
+                nodes: ReadyNodes::from([("n1".to_owned(), true)]),
+                records: Records { unclaimed, ..Records::default() },
+                now: at(NOW),
+            };
+            snapshot.problems()
+        };
+        let one = problems(&["data"]);
+        let commands: Vec<_> = one.iter().map(|finding| finding.command.as_deref()).collect();
+        assert_eq!(commands, [Some("coracle volume restore shop/data"); 2]);
+        assert!(one[1].what.starts_with("shop/data was not restored"), "{one:?}");
+        let both = problems(&["data", "log"]);
+        assert!(both[1].what.starts_with("shop/data, shop/log were not restored"), "{both:?}");
+        let dismissed = problems(&[]);
+        assert_eq!(dismissed[0].command.as_deref(), Some("coracle volume backup shop/data shop/log"));
     }
 
     #[test]

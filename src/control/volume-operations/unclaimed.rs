@@ -127,10 +127,12 @@ impl std::fmt::Display for Group {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (claims, time) = (listed(&self.claims), self.time);
         if self.has_other_files {
-            return write!(
-                f,
-                "{claims} was not restored, because its folder on a new machine has files that may not be its data"
-            );
+            let rest = if self.claims.len() == 1 {
+                "was not restored, because its folder on a new machine has files that may not be its data"
+            } else {
+                "were not restored, because their folders on a new machine have files that may not be their data"
+            };
+            return write!(f, "{claims} {rest}");
         }
         write!(f, "the repository has data of {claims} from {time:.0}, which the restored snapshot lacks")
     }

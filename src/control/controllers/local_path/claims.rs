@@ -137,7 +137,8 @@ impl Provisioner {
             }
             Ok(Outcome::Made(Provisioned { limited, pause_milliseconds, .. })) => {
                 warn(&mut warnings);
-                if let Some(pause) = pause_milliseconds {
+                // The node rounds down, and reports none if no pod was paused.
+                if let Some(pause) = pause_milliseconds.map(|pause| pause.max(1)) {
                     report(
                         EventType::Normal,
                         "Cloned",
