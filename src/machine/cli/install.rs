@@ -9,6 +9,7 @@
 //! | `binary` | which binary is installed, and where |
 //! | `saved`, `merge` | the settings of earlier runs, and which of them stay |
 //! | `checks` | the checks of the settings and of the machine |
+//! | `disk` | the disk of the data directory |
 //! | `k3s` | an installation in the place of k3s |
 //! | `service`, `templates`, `quoting` | the files of the service |
 //! | `restart`, `start`, `wait` | whether it needs a start, and that start |
@@ -16,6 +17,7 @@
 
 mod binary;
 mod checks;
+mod disk;
 mod error;
 mod k3s;
 mod merge;
@@ -255,6 +257,11 @@ pub(super) fn is_packaged() -> bool {
 /// Whether a run starts the service, as opposed to only installing it.
 pub(super) fn starts() -> bool {
     Options::read(&Schema::load(), &[]).is_ok_and(|options| options.starts())
+}
+
+/// Fails if the disk that `/etc/fstab` names for the data directory is not mounted.
+pub(super) fn require_disk(data_dir: &Path) -> anyhow::Result<()> {
+    Ok(disk::require_mounted(data_dir)?)
 }
 
 fn has_content(path: &Path) -> bool {

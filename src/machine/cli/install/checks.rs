@@ -14,7 +14,7 @@ use super::error::InstallError;
 use super::options::Options;
 use super::service::{Init, Service};
 use super::settings::Settings;
-use super::{Plan, TOKEN_FILE, has_content, start};
+use super::{Plan, TOKEN_FILE, disk, has_content, start};
 use crate::cli::check_config::{self, Requirement};
 use crate::cli::client::print_line;
 use crate::cli::terminal;
@@ -68,6 +68,7 @@ pub fn of_settings(
     if effective.data_dir.is_relative() && service.init != Init::None {
         return Err(InstallError::RelativeDataDir(effective.data_dir));
     }
+    disk::require_mounted(&effective.data_dir).or_else(|error| refuse(options, error))?;
     // A machine that joined in an earlier run needs no token.
     let has_token = effective.has_token || has_content(&effective.data_dir.join(TOKEN_FILE));
     if options.text("CORACLE_URL").is_some() && !has_token {
@@ -95,9 +96,9 @@ pub fn of_earlier_instance(plan: &Plan, of_service: Option<PathBuf>) -> Result<(
         return if is_guess && !is_named { of_other_binaries(plan) } else { Ok(()) };
     };
     if Instance::of(&earlier) == Instance::of(selected) {
-        // Every run leaves one of these folders in a named directory.
+        // Every run leaves one of these folders in a named directory, and on a disk of its own.
         let is_there = [Role::Server, Role::Agent].into_iter().any(|role| selected.join(role.name()).is_dir());
-        if !is_there && selected != Path::new(DATA_DIR) {
+        if !is_there && (selected != Path::new(DATA_DIR) || disk::is_required_by(&service.file())) {
             let folder = word(&selected.join(service.role.name()));
             return Err(InstallError::MissingData { data_dir: word(selected), folder });
         }

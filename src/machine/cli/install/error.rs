@@ -78,6 +78,8 @@ pub enum InstallError {
          command; to start without its data, first run `mkdir -p {folder}`"
     )]
     MissingData { data_dir: String, folder: String },
+    #[error("/etc/fstab names a disk for the data directory at {}, but it is not mounted: mount it first", .0.display())]
+    NotMounted(PathBuf),
     #[error(
         "an installed instance runs in {data_dir}: to change it, set INSTALL_CORACLE_BIN_DIR={directory}; to install a \
          second one, add --data-dir"

@@ -12,7 +12,7 @@ use super::binary::Binary;
 use super::error::InstallError;
 use super::options::Options;
 use super::templates::{self, Definition};
-use super::{Plan, k3s, quoting, restart};
+use super::{Plan, disk, k3s, quoting, restart};
 use crate::cli::client::print_line;
 use crate::cli::kubectl;
 use crate::cli::uninstall::SCRIPTS;
@@ -127,8 +127,9 @@ pub fn write(plan: &Plan) -> Result<(), InstallError> {
     match service.init {
         Init::Systemd => {
             warn_about_exposed_token(&service.file());
+            let own_disk = disk::unit_addition(data_dir);
             // By this folder the next run tells a service that has never started from one whose disk is absent.
-            if data_dir != Path::new(DATA_DIR) {
+            if data_dir != Path::new(DATA_DIR) || own_disk.is_some() {
                 prepare_log(plan)?;
             }
             if service.units != Path::new(UNITS) {
@@ -136,7 +137,8 @@ pub fn write(plan: &Plan) -> Result<(), InstallError> {
                 let remedy = "give 'coracle uninstall' the data directory, and remove the units yourself";
                 record(plan, &service.start_link.with_extension("unit"), &unit, remedy);
             }
-            let addition = if plan.options.is_k3s { k3s::unit_addition(service) } else { String::new() };
+            let mut addition = if plan.options.is_k3s { k3s::unit_addition(service) } else { String::new() };
+            addition.extend(own_disk);
             contents.push((service.environment_file(), variables, 0o600));
             contents.push((service.file(), definition.unit(&service.units) + &addition, 0o644));
             contents.push((
