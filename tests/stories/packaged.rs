@@ -52,6 +52,51 @@ fn uninstall_and_the_installer_leave_the_files_of_a_package() {
 }
 
 #[test]
+fn recover_starts_the_service_of_a_package_in_a_custom_data_directory() {
+    // Like the package's service, the stand-in starts a server without flags.
+    let script = r#"mount -t tmpfs t /var/lib
+        data=$1
+        trap '"$0" uninstall --yes --data-dir "$data" || true' EXIT
+        wipe() { "$0" uninstall --yes --data-dir "$data"; rm -rf /etc/coracle; }
+        recover() { "$0" recover /run/backups --passphrase-file /run/passphrase "$@"; cmp /run/token "$data/server/token"; }
+        echo 'case "$*" in "enable --now coracle" | "coracle start") ;; *) exit 0 ;; esac' >>/run/bin/systemctl
+        echo "setsid $0 server >>/run/log 2>&1 &" >>/run/bin/systemctl
+        ln -s systemctl /run/bin/rc-update
+        ln -s systemctl /run/bin/rc-service
+        mkdir /run/backups /run/openrc
+        echo 'a passphrase of the story' >/run/passphrase
+        printf '%s\n' 'disable-agent: true' 'write-kubeconfig: /run/kubeconfig' 'backup-to: /run/backups' \
+            'snapshot-passphrase-file: /run/passphrase' >>/etc/coracle/config.yaml
+        rc-service coracle start
+        timeout 60 sh -c 'until "$0" ready; do sleep 0.2; done' "$0"
+        "$0" backup --data-dir "$data"
+        cp "$data/server/token" /run/token
+
+        wipe
+        recover --data-dir "$data"
+        grep -x 'add coracle default' /run/calls
+
+        wipe
+        mkdir -p /etc/coracle /run/systemd/system
+        echo "data-dir: $data" >/etc/coracle/config.yaml
+        recover
+        grep -x 'enable --now coracle' /run/calls
+        test ! -e /var/lib/coracle"#;
+    let output = with_package(&Machine::new(), script);
+    assert_eq!(output.matches("The cluster is recovered from /run/backups/").count(), 2, "{output}");
+}
+
+#[test]
+fn nothing_is_written_beneath_a_disk_of_fstab_that_is_not_mounted() {
+    let script = r#"echo '/dev/absent /var/lib/coracle ext4 nofail' >/etc/fstab
+        if coracle install --disable-agent; then coracle uninstall --yes; exit 1; fi
+        if coracle recover /run/backups; then exit 1; fi
+        test ! -e /var/lib/coracle"#;
+    let output = with_package(&Machine::new(), &format!("{WITHOUT_PACKAGE}\n{script}"));
+    assert_eq!(output.matches("at /var/lib/coracle, but it is not mounted").count(), 2, "{output}");
+}
+
+#[test]
 fn purging_the_package_keeps_the_data_and_what_is_mounted() {
     let output = with_package(
         &Machine::new(),

@@ -6,7 +6,8 @@ use super::agents::node_is;
 use super::dead_machine::unplug;
 use super::hosts::{Cluster, Role};
 use super::switch::Weather;
-use crate::assert_eventually;
+use crate::harness::printed;
+use crate::{assert_eventually, recover};
 
 const WITNESS: usize = 2;
 
@@ -64,6 +65,32 @@ fn a_witness_takes_no_clients_and_hands_its_log_to_the_surviving_server() {
     cluster.wait_ready(leader);
     unplug(&cluster, other);
     write(&cluster, leader, "again");
+}
+
+#[test]
+fn the_point_of_a_surviving_witness_recovers_a_full_server() {
+    let mut cluster = Cluster::of(2, 0, &["--disable-agent"]);
+    cluster.kubectl(0, &["create", "configmap", "kept"]).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let [backups, passphrase] = ["backups", "passphrase"].map(|name| dir.path().join(name).display().to_string());
+    std::fs::create_dir(&backups).unwrap();
+    std::fs::write(&passphrase, "a passphrase of the story").unwrap();
+    cluster.add(Role::Server, &["--witness", "--backup-to", &backups, "--snapshot-passphrase-file", &passphrase]);
+    cluster.start(WITNESS);
+    assert_eventually!(120, "the witness is ready", cluster.hosts[WITNESS].coracle(&["ready"]));
+    cluster.hosts[WITNESS].coracle(&["snapshot", "save"]).unwrap();
+    (0..WITNESS).for_each(|server| cluster.hosts[server].kill9());
+
+    let new = cluster.add(Role::Server, &[]);
+    let arguments = ["recover", &backups, "--passphrase-file", &passphrase, "--", "--disable-agent"];
+    let text = printed(recover::command(&cluster.hosts[new]).args(arguments));
+    assert!(text.contains("The cluster is recovered"), "{text}");
+    cluster.kubectl(new, &["get", "configmap", "kept"]).unwrap();
+    let members = cluster.members(new).unwrap();
+    assert_eq!(members.len(), 1, "{members:?}");
+    assert!(matches!(members[0]["name"].as_str(), Some("s1" | "s2")), "{members:?}");
+    assert_ne!(members[0]["witness"], true);
+    recover::stop_service(&cluster.hosts[new]);
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod dev;
 mod limits;
 mod nested_cgroups;
 mod quickstart;
+mod recovery;
 mod watchdog;
 
 use std::path::Path;

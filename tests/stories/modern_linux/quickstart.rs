@@ -13,7 +13,7 @@ const INSTALLED: &str = "/usr/local/bin/coracle";
 const EXAMPLE: &str = "http://192.0.2.10/";
 
 /// Runs a line in the checkout without the variables of the tests. Returns its output; a failure adds standard error.
-fn shell(line: &str) -> Result<String, String> {
+pub(super) fn shell(line: &str) -> Result<String, String> {
     let mut command = Command::new("sh");
     command.args(["-ec", line]).current_dir(env!("CARGO_MANIFEST_DIR")).stdin(Stdio::null());
     command.env_clear().env("HOME", "/root").env("PATH", format!("/usr/local/bin:{}", std::env::var("PATH").unwrap()));
@@ -22,12 +22,12 @@ fn shell(line: &str) -> Result<String, String> {
     if output.status.success() { Ok(printed) } else { Err(printed + &String::from_utf8_lossy(&output.stderr)) }
 }
 
-fn succeed(line: &str) -> String {
+pub(super) fn succeed(line: &str) -> String {
     shell(line).unwrap_or_else(|printed| panic!("{line}: {printed}"))
 }
 
 /// Removes the installation if the story fails.
-struct Installation;
+pub(super) struct Installation;
 
 impl Drop for Installation {
     fn drop(&mut self) {

@@ -33,10 +33,10 @@ use coracle_node::lock::DataDirLock;
 
 use self::journal::Journal;
 use super::client::{Instance, print_line};
-use super::install;
+use super::{install, uninstall};
 use crate::configuration::flags::Start;
 use crate::configuration::flags::s3::S3Args;
-use crate::configuration::{Role, process_environment, sources};
+use crate::configuration::{CONFIG, Role, process_environment, sources};
 
 /// `coracle recover`.
 #[derive(Debug, Args)]
@@ -71,6 +71,7 @@ pub struct RecoverArgs {
 pub fn run(mut args: RecoverArgs) -> anyhow::Result<ExitCode> {
     ensure!(nix::unistd::geteuid().is_root(), "root privileges are required: run this command with sudo");
     args.check()?;
+    install::require_disk(&args.instance.data_dir).context("nothing was changed")?;
     let journal = match Journal::resume(&args)? {
         Some(journal) if journal.is_unpacked => {
             print_line(format_args!("Continuing the recovery from {}; nothing is restored again.", journal.origin));
@@ -130,16 +131,25 @@ impl RecoverArgs {
 /// and the secret may be a token that must not become a passphrase.
 fn start(args: &RecoverArgs, journal: &Journal) -> anyhow::Result<()> {
     let data_dir = &args.instance.data_dir;
+    let own = args.server_flags();
+    if install::is_packaged() {
+        let is_configured = journal.config.as_deref().is_none_or(|file| file == Path::new(CONFIG))
+            && uninstall::installed_data_dir(None).is_ok_and(|installed| installed == *data_dir)
+            && (own.is_empty() || own == journal.flags);
+        if DataDirLock::holder(data_dir).is_none() {
+            start_packaged(is_configured)?;
+        }
+        // Only a first server is awaited afterwards, and a further one may have yet to join.
+        if args.join.is_some() {
+            wait::for_server(args)?;
+        }
+        return Ok(());
+    }
     let mut flags = Vec::new();
     if data_dir != Path::new(DATA_DIR) {
         flags.push(format!("--data-dir={}", data_dir.display()));
     }
     flags.extend(journal.config.iter().map(|file| format!("--config={}", file.display())));
-    let own = args.server_flags();
-    if install::is_packaged() {
-        let is_configured = flags.is_empty() && (own.is_empty() || own == journal.flags);
-        return start_packaged(args, is_configured);
-    }
     flags.extend(own);
     let mut command = child::command(std::env::current_exe().context("find this binary")?);
     command.args(["install", "server"]).args(flags).envs(std::env::vars_os()).env_remove(PASSPHRASE);
@@ -149,10 +159,7 @@ fn start(args: &RecoverArgs, journal: &Journal) -> anyhow::Result<()> {
 }
 
 /// The package has a service already, which takes its settings from the configuration file.
-fn start_packaged(args: &RecoverArgs, is_configured: bool) -> anyhow::Result<()> {
-    if DataDirLock::holder(&args.instance.data_dir).is_some() {
-        return Ok(());
-    }
+fn start_packaged(is_configured: bool) -> anyhow::Result<()> {
     ensure!(
         is_configured && (has_systemd() || Path::new("/run/openrc").is_dir()),
         "the backup is unpacked, but this binary belongs to a package or an image: start its server with the flags that \
@@ -165,10 +172,6 @@ fn start_packaged(args: &RecoverArgs, is_configured: bool) -> anyhow::Result<()>
         // The output is not captured, because the supervisor could keep a pipe open.
         let status = child::command("rc-service").args(["coracle", "start"]).status().context("run rc-service")?;
         ensure!(status.success(), "the service coracle has not started; correct the cause, and repeat this command");
-    }
-    // Only a first server is awaited afterwards, and a further one has yet to join.
-    if args.join.is_some() {
-        wait::for_server(args)?;
     }
     Ok(())
 }

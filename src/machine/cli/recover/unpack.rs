@@ -13,6 +13,7 @@ use coracle_backup::offsite::record;
 use coracle_backup::offsite::source::Fetched;
 use coracle_common::files::create_folders;
 use coracle_migrate::switch::files;
+use coracle_node::DATA_DIR;
 use coracle_node::lock::DataDirLock;
 use coracle_server::reset::{self, RestoreOptions};
 
@@ -21,7 +22,7 @@ use super::journal::Journal;
 use super::settings::{self, Adapted, Circumstances};
 use crate::cli::client::{Instance, print_line};
 use crate::cli::instance::Lookup;
-use crate::cli::{install, runtime, s3, terminal};
+use crate::cli::{install, runtime, s3, terminal, uninstall};
 use crate::configuration::file::{self, Syntax};
 use crate::configuration::{self, CONFIG, Role, is_member, process_environment};
 
@@ -172,6 +173,11 @@ fn adapt_settings(
     }
     if install::is_packaged() {
         adapted.given.extend(args.as_settings()?);
+        // The service would otherwise create a new cluster in its own directory. One that has a cluster there keeps it.
+        let installed = uninstall::installed_data_dir(None);
+        if data_dir != Path::new(DATA_DIR) && installed.is_ok_and(|dir| dir == *data_dir || !is_member(&dir)) {
+            adapted.give("data-dir", data_dir.display());
+        }
     }
     // Pods and local volumes are bound to the name.
     let is_named =
