@@ -49,8 +49,8 @@ fn one_command_backs_up_everything_and_checks_prove_it() {
     assert!(printed.contains("; proven "), "{printed}");
     assert_eq!(std::fs::read_dir(server.data_dir().join("server/staging")).unwrap().count(), 0);
 
-    // The size stays, so only a check that reads the file notices.
-    let overwrite = "f=$(find files -type f -size +8 | head -n1)
+    // It belongs to a layer of restic, which every point needs. The size stays, so only a check that reads the file notices.
+    let overwrite = "f=$(find files -type f -size +2M | head -n1)
         printf 12345678 | dd of=$f bs=1 seek=2000 conv=notrunc";
     run(Command::new("sh").current_dir(&folder).args(["-ec", overwrite]));
     let error = server.coracle(&["backup", "--check"]).unwrap_err();

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use anyhow::Context;
+use bytes::Bytes;
 use coracle_store::{Op, Txn};
 
 use super::Offsite;
@@ -39,9 +40,17 @@ impl Offsite {
         Ok(all)
     }
 
-    /// Whether the indexes under other keys than this one no longer count.
-    pub(super) fn supersedes_others(&self, keys: &Keys) -> anyhow::Result<bool> {
-        Ok(self.server()?.node.store().get(SUPERSEDING.as_bytes())?.is_some_and(|row| row.value == keys.id))
+    /// As [`Offsite::under_every_key`], without the keys whose indexes no longer count.
+    pub(super) fn under_current_keys(&self, storage: &Arc<dyn Storage>) -> anyhow::Result<Vec<Files>> {
+        let (mut all, superseding) = (self.under_every_key(storage)?, self.superseding()?);
+        if let Some(at) = all.iter().position(|files| superseding == files.keys.id) {
+            all.truncate(at + 1);
+        }
+        Ok(all)
+    }
+
+    fn superseding(&self) -> anyhow::Result<Bytes> {
+        Ok(self.server()?.node.store().get(SUPERSEDING.as_bytes())?.map(|row| row.value).unwrap_or_default())
     }
 
     /// Records that a point with the images of the nodes has been written with these keys.
@@ -54,10 +63,7 @@ impl Offsite {
         }
         // The snapshot may be older than a rotation that another server has already recorded.
         let (node, present) = (&self.server()?.node, self.files(files.storage.clone())?.keys);
-        if secrets.len() > 1
-            && present.id == files.keys.id
-            && node.has_majority()
-            && !self.supersedes_others(&present)?
+        if secrets.len() > 1 && present.id == files.keys.id && node.has_majority() && self.superseding()? != present.id
         {
             let put = Op::Put { key: SUPERSEDING.into(), value: present.id.clone().into(), lease: 0 };
             node.txn(Txn { then: vec![put], ..Txn::default() }).await?;
@@ -128,5 +134,7 @@ mod tests {
         assert_eq!(listed().await, ["new"]);
         files.storage.delete(&files.index_name("new")).await.unwrap();
         assert_eq!(listed().await, [""; 0]);
+        record::change(&server.node, &server.cluster_key, replace_ca).await.unwrap();
+        assert_eq!(listed().await, [""; 0], "a further rotation does not bring the first key back");
     }
 }

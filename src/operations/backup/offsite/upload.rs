@@ -21,7 +21,8 @@ use super::name::CopyName;
 use super::source::Staging;
 use super::storage::is_denied;
 use super::{Offsite, record, seal};
-use crate::{proof, snapshots};
+use crate::proof::{Fault, Record};
+use crate::snapshots;
 
 /// Held by an upload and by a collection, as `collection` requires.
 pub(super) static AT_DESTINATION: Mutex<()> = Mutex::const_new(());
@@ -174,7 +175,11 @@ impl Offsite {
         let (place, now) = (files.storage.url(&files.index_name("")), Timestamp::now());
         let sent = sent.filter(|sent| sent.place == place && now.duration_since(sent.confirmed).abs() < BLIND_TRUST);
         let trusted = sent.as_ref().map_or(&[][..], |sent| sent.files.as_slice());
-        files::recall_damage(proof::Record::read(&self.server()?.node).unwrap_or_default().damaged);
+        // Only a check that reads the files notices a repair, so they would be sent with every point after any other result.
+        if let Some(check) = Record::read(&self.server()?.node).filter(|it| matches!(it.fault, Some(Fault::Failed(_))))
+        {
+            files::recall_damage(check.damaged);
+        }
         let stored = match files.store(&name.to_string(), &index, &self.contents, trusted).await {
             Ok(stored) => stored,
             Err(error) => {

@@ -30,6 +30,7 @@ use coracle_backup::offsite::contents::{Offers, Source};
 use coracle_backup::offsite::files::Stream;
 use coracle_backup::offsite::index::File;
 use coracle_backup::offsite::options::Options;
+use coracle_backup::offsite::storage::is_denied;
 use coracle_image_format::Hasher;
 use coracle_image_format::saved::SavedLayer;
 use coracle_storage::objects::Objects;
@@ -102,7 +103,7 @@ impl NodeImages {
         {
             self.pull_restic(restic, &mut reports).await;
         }
-        let has_predecessor = earlier.is_some() || admin.cluster.keyring.keys.current().generation > 0;
+        let has_catalog = earlier.is_some();
         let (catalog, omitted) = earlier.unwrap_or_default().renew(&demand, &reports, admin.cluster.node.cluster());
         let (mut layers, mut images) = (BTreeMap::new(), BTreeMap::<String, Vec<String>>::new());
         for NodeCopy { node, image, .. } in &catalog.copies {
@@ -114,8 +115,8 @@ impl NodeImages {
             }
         }
         let mut files: Vec<File> = layers.into_values().collect();
-        // An empty catalog is needed to supersede the earlier one, and any that is forged with the key of a former CA.
-        if has_predecessor || catalog != Catalog::default() {
+        // An empty catalog is needed to supersede the earlier one.
+        if has_catalog || catalog != Catalog::default() {
             files.push(File::of_node(CATALOG, Hasher::new().hex(), 0, serde_json::to_string(&catalog)?));
         }
         let advice = catalog.advice(&demand, &reports);
@@ -126,11 +127,15 @@ impl NodeImages {
     /// The newest one of any server, or else that of this server's last point.
     async fn earlier_catalog(&self, previous: &[File]) -> anyhow::Result<Option<Catalog>> {
         let own = catalog_in(previous, self.admin.cluster.node.cluster()).unwrap_or_default();
-        // A new catalog would hide the only record of the images of the lost machines.
-        let is_indispensable = own.is_none() && Order::current(&self.admin.cluster).is_some_and(|it| it.is_new_machine);
+        let is_recovered = Order::current(&self.admin.cluster).is_some_and(|it| it.is_new_machine);
+        // Without any catalog under the present key, one that is forged with the key of a former CA would count.
+        let has_rotated = self.admin.cluster.keyring.keys.current().generation > 0;
         match newest_catalog(&self.admin).await {
-            Ok(newest) => Ok(newest.or(own)),
-            Err(error) if is_indispensable => Err(error.context("read the images of the previous recovery point")),
+            Ok(newest) => Ok(newest.or(own).or_else(|| has_rotated.then(Catalog::default))),
+            // A new catalog would hide the only record of the images of machines that are away or lost.
+            Err(error) if own.is_none() && (is_recovered || !is_denied(&error)) => {
+                Err(error.context("read the images of the previous recovery point"))
+            }
             // The key may only be allowed to write.
             Err(_) => Ok(own),
         }
