@@ -69,13 +69,18 @@ fn a_witness_takes_no_clients_and_hands_its_log_to_the_surviving_server() {
 
 #[test]
 fn the_point_of_a_surviving_witness_recovers_a_full_server() {
-    let mut cluster = Cluster::of(2, 0, &["--disable-agent"]);
-    cluster.kubectl(0, &["create", "configmap", "kept"]).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let [backups, passphrase] = ["backups", "passphrase"].map(|name| dir.path().join(name).display().to_string());
     std::fs::create_dir(&backups).unwrap();
     std::fs::write(&passphrase, "a passphrase of the story").unwrap();
-    cluster.add(Role::Server, &["--witness", "--backup-to", &backups, "--snapshot-passphrase-file", &passphrase]);
+    let flags = |first| [first, "--backup-to", &backups, "--snapshot-passphrase-file", &passphrase];
+    let mut cluster = Cluster::of(2, 0, &flags("--disable-agent"));
+    let manifest = "{apiVersion: v1, kind: ConfigMap, metadata: {name: declared, namespace: default}}";
+    std::fs::create_dir_all(cluster.hosts[1].data_dir().join("server/manifests")).unwrap();
+    std::fs::write(cluster.hosts[1].data_dir().join("server/manifests/own.yaml"), manifest).unwrap();
+    cluster.hosts[1].coracle(&["snapshot", "save"]).unwrap();
+    cluster.kubectl(0, &["create", "configmap", "kept"]).unwrap();
+    cluster.add(Role::Server, &flags("--witness"));
     cluster.start(WITNESS);
     assert_eventually!(120, "the witness is ready", cluster.hosts[WITNESS].coracle(&["ready"]));
     cluster.hosts[WITNESS].coracle(&["snapshot", "save"]).unwrap();
@@ -88,7 +93,9 @@ fn the_point_of_a_surviving_witness_recovers_a_full_server() {
     cluster.kubectl(new, &["get", "configmap", "kept"]).unwrap();
     let members = cluster.members(new).unwrap();
     assert_eq!(members.len(), 1, "{members:?}");
-    assert!(matches!(members[0]["name"].as_str(), Some("s1" | "s2")), "{members:?}");
+    assert_eq!(members[0]["name"], "s2");
+    let restored = std::fs::read_to_string(cluster.hosts[new].data_dir().join("server/manifests/own.yaml"));
+    assert_eq!(restored.unwrap(), manifest);
     assert_ne!(members[0]["witness"], true);
     recover::stop_service(&cluster.hosts[new]);
 }

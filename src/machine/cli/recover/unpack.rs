@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use coracle_backup::offsite::destination::Destination;
-use coracle_backup::offsite::index::{Kind, ServerSettings};
+use coracle_backup::offsite::index::{Index, Kind, ServerSettings};
 use coracle_backup::offsite::options::{Options, PASSPHRASE};
 use coracle_backup::offsite::point::Point;
 use coracle_backup::offsite::record;
 use coracle_backup::offsite::source::Fetched;
+use coracle_backup::offsite::storage::is_denied;
 use coracle_common::files::create_folders;
 use coracle_migrate::switch::files;
 use coracle_node::DATA_DIR;
@@ -56,7 +57,11 @@ pub(super) fn run(args: &RecoverArgs, unfinished: Option<Journal>) -> anyhow::Re
     runtime()?.block_on(Box::pin(async {
         let opened = Box::pin(async {
             let fetched = offsite.fetch(&source, data_dir).await?;
-            anyhow::Ok((fetched.point(data_dir).await?, fetched))
+            let mut point = fetched.point(data_dir).await?;
+            if let Some(point) = point.as_mut().filter(|point| settings::is_witness(&point.index.settings)) {
+                Box::pin(complete_witness(point, &fetched)).await?;
+            }
+            anyhow::Ok((point, fetched))
         });
         let opened = opened.await.and_then(|(point, fetched)| {
             ensure!(
@@ -79,6 +84,28 @@ pub(super) fn run(args: &RecoverArgs, unfinished: Option<Journal>) -> anyhow::Re
         ensure!(journal.is_none_or(|journal| !journal.is_unpacked), "another recovery is running; repeat this command");
         Box::pin(unpack(args, &options, point.as_ref(), fetched)).await
     }))
+}
+
+/// A witness may have the newest objects, but the settings and manifests that matter are those of a full server.
+async fn complete_witness(point: &mut Point, fetched: &Fetched) -> anyhow::Result<()> {
+    let members = coracle_raft::snapshot_head(&fetched.file)?.members;
+    // The secret that has opened this point must fit those settings.
+    let has_passphrase = settings::has_passphrase(&point.index.settings);
+    let is_wanted = |other: &Index| {
+        !settings::is_witness(&other.settings)
+            && settings::has_passphrase(&other.settings) == has_passphrase
+            && members.iter().any(|member| member.name == other.server)
+    };
+    match point.change_server(is_wanted).await {
+        Ok(Some(time)) => print_line(format_args!(
+            "A witness took this point, so the settings and manifests are those that {} had at {time:.0}.",
+            point.index.server
+        )),
+        // A key that may not list can still open a point by its full name.
+        Err(error) if !is_denied(&error) => return Err(error.context("find the point of a full server")),
+        _ => print_line("A witness took this point, so it has only the settings and manifests of that machine."),
+    }
+    Ok(())
 }
 
 fn secret(instance: &Instance, options: &Options) -> anyhow::Result<String> {
@@ -190,7 +217,6 @@ fn adapt_settings(
         // No pod or volume is bound to the name of a witness.
         servers.retain(|server| Some(*server) != author);
         author = servers.first().copied();
-        print_line("A witness took this point, so it has only the settings and manifests of that machine.");
     }
     if let Some(server) = settings::replaced_server(&servers, &host, author)
         && args.join.is_none()

@@ -9,6 +9,7 @@ use anyhow::{Context, ensure};
 use coracle_apimachinery::ordering::Order;
 use coracle_common::partial_file::PartialFile;
 use futures::{StreamExt, TryStreamExt};
+use jiff::Timestamp;
 
 use super::Offsite;
 use super::collection::Companion;
@@ -17,7 +18,7 @@ use super::index::{File, Index, Kind, Total};
 use super::storage::Storage;
 use crate::snapshots::make_dir;
 
-/// The newest indexes that [`Offsite::node_files`] reads.
+/// The newest indexes that are searched for the files of nodes, or for those of another server.
 const MAX_INDEXES: usize = 20;
 
 /// The files that belong to a snapshot.
@@ -92,6 +93,25 @@ impl Point {
         Ok(missing.totals().into_iter().map(explain).collect())
     }
 
+    /// Replaces what belongs to the point's server by the settings, manifests and audit log of the newest point that `is_wanted`
+    /// accepts. Returns the time of that point, if there is one.
+    ///
+    /// # Errors
+    /// The destination cannot be listed, or an index cannot be read.
+    pub async fn change_server(&mut self, is_wanted: impl Fn(&Index) -> bool) -> anyhow::Result<Option<Timestamp>> {
+        let (objects, key) = (self.files.companions().await?, Some(self.files.keys.id.as_str()));
+        let indexes = objects.iter().filter_map(|name| Companion::parse(name)).filter(|it| it.key == key);
+        for companion in indexes.take(MAX_INDEXES) {
+            let Some(other) = self.files.read_index(companion.copy).await?.filter(&is_wanted) else { continue };
+            self.index.files.retain(|file| file.kind.is_addressed());
+            self.index.files.extend(other.files.into_iter().filter(|file| !file.kind.is_addressed()));
+            (self.index.server, self.index.settings, self.index.omitted) =
+                (other.server, other.settings, other.omitted);
+            return Ok(Some(other.created));
+        }
+        Ok(None)
+    }
+
     /// Writes the files of a kind below `root`, except those that exist. It can be repeated after an interruption.
     pub async fn unpack(&self, kind: Kind, root: &Path) -> Unpacked {
         let mut unpacked = Unpacked::default();
@@ -138,6 +158,17 @@ impl Point {
     }
 }
 
+impl Files {
+    /// The objects that belong to copies, newest first. The index of a running or failed upload may list files that do not exist.
+    async fn companions(&self) -> anyhow::Result<Vec<String>> {
+        let mut objects = self.storage.objects(&self.points_folder()).await?;
+        objects.order_by(|a, b| b.stored.cmp(&a.stored));
+        let copies: HashSet<String> = self.storage.objects("").await?.into_iter().map(|object| object.name).collect();
+        objects.retain(|object| Companion::parse(&object.name).is_some_and(|it| copies.contains(it.copy)));
+        Ok(objects.into_iter().map(|object| object.name).collect())
+    }
+}
+
 impl Offsite {
     /// The files of nodes in the cluster's latest points, newest first. A name is repeated only with another note.
     ///
@@ -145,20 +176,10 @@ impl Offsite {
     /// The settings are invalid, or a request fails.
     pub async fn node_files(&self) -> anyhow::Result<Vec<File>> {
         let files = self.files(self.storage()?)?;
-        let mut objects = files.storage.objects(&files.points_folder()).await?;
-        objects.order_by(|a, b| b.stored.cmp(&a.stored));
-        // The index of a running or failed upload may list files that do not exist.
-        let copies: HashSet<String> = files.storage.objects("").await?.into_iter().map(|object| object.name).collect();
-        let mut indexes: Vec<_> = objects.iter().filter_map(|object| Companion::parse(&object.name)).collect();
-        let readers = if self.supersedes_others(&files.keys)? {
-            vec![files.clone()]
-        } else {
-            self.under_every_key(&files.storage)?
-        };
+        let (objects, readers) = (files.companions().await?, self.under_current_keys(&files.storage)?);
         let reader = |key: Option<&str>| readers.iter().find(|it| key == Some(it.keys.id.as_str()));
-        indexes.retain(|it| reader(it.key).is_some() && copies.contains(it.copy));
-        let (present, former): (Vec<_>, Vec<_>) =
-            indexes.into_iter().partition(|it| it.key == Some(files.keys.id.as_str()));
+        let indexes = objects.iter().filter_map(|name| Companion::parse(name)).filter(|it| reader(it.key).is_some());
+        let (present, former): (Vec<_>, Vec<_>) = indexes.partition(|it| it.key == Some(files.keys.id.as_str()));
         let (mut names, mut found) = (HashSet::new(), Vec::new());
         for group in [present, former] {
             for companion in group.into_iter().take(MAX_INDEXES) {
