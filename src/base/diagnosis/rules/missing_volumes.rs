@@ -40,7 +40,10 @@ pub(super) fn of_pod<'a>(subject: &Subject<'_, 'a>, faults: &mut Faults<'a>) -> 
         return None;
     }
     let is_refused = |claim: &Ref<'a>| {
-        let hint = format!("`coracle volume restore {}/{}`", claim.namespace, claim.name);
+        let hint = format!(
+            "this new machine: mount its disk, or run `coracle volume restore {}/{}`",
+            claim.namespace, claim.name
+        );
         let mut latest = cluster.events(&pod.metadata).take_while(|event| &*event.reason == "FailedMount");
         // Only the name of a claim that exists is validated, and so fit for a command.
         cluster.claims.contains_key(claim) && latest.any(|event| event.message.contains(&hint))
@@ -48,7 +51,7 @@ pub(super) fn of_pod<'a>(subject: &Subject<'_, 'a>, faults: &mut Faults<'a>) -> 
     let refused: Vec<Ref<'a>> = claims.into_iter().filter(is_refused).collect();
     let claim = *refused.first()?;
     let names: Vec<String> = refused.iter().map(|it| format!("{}/{}", it.namespace, it.name)).collect();
-    let what = format!("has no data: its directory on the node {} is empty, missing or partly restored", pod.node_name);
+    let what = format!("has no data: its directory on the node {} is empty", pod.node_name);
     let remedy = "mount the disk that holds it; if the data is lost, restore its backup";
     let command = format!("coracle volume restore {}", names.join(" "));
     Some(faults.add(Fault::new(Code::VolumeMissing, claim, what, remedy).command(Some(command)).critical()))
