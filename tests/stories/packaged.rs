@@ -91,9 +91,10 @@ fn nothing_is_written_beneath_a_disk_of_fstab_that_is_not_mounted() {
     let script = r#"echo '/dev/absent /var/lib/coracle ext4 nofail' >/etc/fstab
         if coracle install --disable-agent; then coracle uninstall --yes; exit 1; fi
         if coracle recover /run/backups; then exit 1; fi
+        if timeout 20 coracle server --disable-agent; then exit 1; fi
         test ! -e /var/lib/coracle"#;
     let output = with_package(&Machine::new(), &format!("{WITHOUT_PACKAGE}\n{script}"));
-    assert_eq!(output.matches("at /var/lib/coracle, but it is not mounted").count(), 2, "{output}");
+    assert_eq!(output.matches("at /var/lib/coracle, but it is not mounted").count(), 3, "{output}");
 }
 
 #[test]

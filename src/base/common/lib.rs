@@ -15,6 +15,7 @@
 //! | `finding` | one thing that is wrong, as `coracle status`, the dashboard, metrics and alerts share it |
 //! | `finding_code` | the codes of findings, declared once |
 //! | [`findings`] | persistent problems of this machine, for the Node's condition and `coracle status` |
+//! | [`fstab`] | whether the disk of a folder is mounted |
 //! | [`grpc`] | gRPC calls and a server, for probes and plug-ins |
 //! | [`hardware`] | a fingerprint of the machine that does not travel with its disk |
 //! | [`history`] | a day of figures about workloads and nodes |
@@ -47,6 +48,7 @@ pub mod files;
 mod finding;
 mod finding_code;
 pub mod findings;
+pub mod fstab;
 pub mod grpc;
 pub mod hardware;
 pub mod history;

@@ -3,8 +3,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use coracle_common::fstab::{mount_points, unmounted};
+
 use super::error::InstallError;
 use super::quoting::quote;
+use crate::configuration::is_member;
 
 const ASSERTION: &str = "\nAssertPathIsMountPoint=";
 const MOUNTS: &str = "/proc/self/mounts";
@@ -12,12 +15,13 @@ const MOUNTS: &str = "/proc/self/mounts";
 const SYSTEM_STATE: &str = "/var/lib";
 
 /// Fails if `/etc/fstab` names a disk for the directory that is not mounted. It would later hide what is written there now.
+/// A cluster that already lies beneath the mount point continues there.
 pub fn require_mounted(data_dir: &Path) -> Result<(), InstallError> {
     let (Ok(fstab), Ok(mounts)) = (fs::read_to_string("/etc/fstab"), fs::read_to_string(MOUNTS)) else { return Ok(()) };
-    let real = resolve(data_dir);
-    let mounted = mount_points(&real, &mounts);
-    let absent = mount_points(&real, &fstab).into_iter().find(|point| !mounted.contains(point));
-    absent.map_or(Ok(()), |point| Err(InstallError::NotMounted(point)))
+    match unmounted(&resolve(data_dir), &fstab, &mounts) {
+        Some(point) if !is_member(data_dir) => Err(InstallError::NotMounted(point)),
+        _ => Ok(()),
+    }
 }
 
 /// The end of a unit that starts only with the directory's own disk, if it has one. `RequiresMountsFor` alone has no effect on a
@@ -32,16 +36,11 @@ pub fn is_required_by(unit: &Path) -> bool {
 }
 
 fn addition_for(data_dir: &Path, mounts: &str) -> Option<String> {
-    let point = mount_points(data_dir, mounts).into_iter().max()?.display().to_string().replace('%', "%%");
+    let point =
+        mount_points(data_dir, mounts).into_iter().max().filter(|it| !Path::new(SYSTEM_STATE).starts_with(it))?;
+    let point = point.display().to_string().replace('%', "%%");
     let quoted = quote(std::slice::from_ref(&point));
     Some(format!("\n[Unit]\nRequiresMountsFor={quoted}{ASSERTION}{point}\n"))
-}
-
-/// The mount points above `path`, except those of the system, in a table with the format of fstab(5).
-fn mount_points(path: &Path, table: &str) -> Vec<PathBuf> {
-    let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let points = entries.filter_map(|line| Some(PathBuf::from(line.split_whitespace().nth(1)?.replace("\\040", " "))));
-    points.filter(|point| path.starts_with(point) && !Path::new(SYSTEM_STATE).starts_with(point)).collect()
 }
 
 /// Resolves the links in the part of the path that exists.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
+use coracle_common::fstab::{mount_points, unmounted};
 use jiff::Timestamp;
 
 use super::destination::{IN_REPOSITORY, VOLUMES};
@@ -208,24 +209,11 @@ pub(super) fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// The mount points above `path`, except the root, in a table with the format of fstab(5).
-fn mount_points(path: &Path, table: &str) -> Vec<PathBuf> {
-    let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let points = entries.filter_map(|line| Some(PathBuf::from(line.split_whitespace().nth(1)?.replace("\\040", " "))));
-    points.filter(|point| path.starts_with(point) && point.parent().is_some()).collect()
-}
-
 /// The block device that holds `path`.
 fn device<'a>(path: &Path, mounts: &'a str) -> Option<&'a str> {
     let is_above = |line: &&str| line.split(' ').nth(1) == Some("/") || !mount_points(path, line).is_empty();
     let depth = |line: &&str| line.split(' ').nth(1).map(str::len);
     mounts.lines().filter(is_above).max_by_key(depth)?.split(' ').next().filter(|source| source.starts_with("/dev/"))
-}
-
-/// A mount point above `path` that `fstab` has and `mounts` lacks.
-fn unmounted(path: &Path, fstab: &str, mounts: &str) -> Option<PathBuf> {
-    let mounted = mount_points(path, mounts);
-    mount_points(path, fstab).into_iter().find(|point| !mounted.contains(point))
 }
 
 /// Whether `path` lies where disks are mounted, and none is. A share that is mounted by hand or by a unit is not in fstab.
@@ -247,15 +235,6 @@ pub fn is_disk_absent(repository: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_share_of_fstab_must_be_mounted() {
-        let fstab = "/dev/a / ext4\n# nas:/old /mnt nfs\nnas:/b /mnt/my\\040nas/ nfs\n/dev/b none swap";
-        let missing = |path: &str, mounts| unmounted(path.as_ref(), fstab, mounts);
-        assert_eq!(missing("/mnt/my nas/b", ""), Some("/mnt/my nas".into()));
-        assert_eq!(missing("/mnt/my nas/b", "nas:/b /mnt/my\\040nas nfs4 rw"), None);
-        assert_eq!(missing("/mnt/other", ""), None);
-    }
 
     #[test]
     fn a_folder_among_the_mount_points_must_not_be_on_the_root_disk() {
