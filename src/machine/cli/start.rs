@@ -44,9 +44,9 @@ fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
     service_watchdog::start()?;
     let mut configuration = load(role, arguments)?;
     let node = configuration.node_args()?;
+    super::install::require_disk(&node.data_dir)?;
     let log_fault = logging::start(node.verbose, &node.logging);
     configuration.protect_files(&std::path::Path::new(crate::configuration::CONFIG).with_file_name(""));
-    super::install::require_disk(&node.data_dir)?;
     super::reset_identity::check_finished(&node.data_dir)?;
     coracle_node::state_files::repair(&node.data_dir);
     let name = node.node_name.clone().map_or_else(node::host_name, Ok)?;

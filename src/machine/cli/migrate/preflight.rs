@@ -43,6 +43,9 @@ pub fn check(k3s: &Installation, report: &mut Report) {
 
 /// Reports what Coracle's node would lack. A revert does not depend on it.
 pub fn check_node(k3s: &Installation, report: &mut Report) {
+    if let Err(error) = crate::cli::install::require_disk(super::data_dir()) {
+        report.blocks("machine", format!("Node {}", k3s.node_name), error.to_string(), "mount that disk");
+    }
     for required in check_config::requirements(super::data_dir()).into_iter().filter(|it| !it.optional) {
         if let Some(mut remedy) = required.failure {
             if remedy.contains("--data-dir") {

@@ -91,8 +91,11 @@ async fn complete_witness(point: &mut Point, fetched: &Fetched) -> anyhow::Resul
     let members = coracle_raft::snapshot_head(&fetched.file)?.members;
     // The secret that has opened this point must fit those settings.
     let has_passphrase = settings::has_passphrase(&point.index.settings);
+    // Servers on one schedule take their points within seconds. A later one may have what the user wants to undo.
+    let created = point.index.created;
     let is_wanted = |other: &Index| {
-        !settings::is_witness(&other.settings)
+        other.created.duration_since(created).as_mins() < 1
+            && !settings::is_witness(&other.settings)
             && settings::has_passphrase(&other.settings) == has_passphrase
             && members.iter().any(|member| member.name == other.server)
     };
@@ -202,8 +205,13 @@ fn adapt_settings(
         adapted.given.extend(args.as_settings()?);
         // The service would otherwise create a new cluster in its own directory. One that has a cluster there keeps it.
         let installed = uninstall::installed_data_dir(None);
-        if data_dir != Path::new(DATA_DIR) && installed.is_ok_and(|dir| dir == *data_dir || !is_member(&dir)) {
-            adapted.give("data-dir", data_dir.display());
+        match installed.ok().filter(|_| data_dir != Path::new(DATA_DIR)) {
+            // If the user's own file names it, a later change there must take effect.
+            Some(dir) if dir == *data_dir => {
+                adapted.kept.insert("data-dir".to_owned(), vec![data_dir.display().to_string()]);
+            }
+            Some(dir) if !is_member(&dir) => adapted.give("data-dir", data_dir.display()),
+            _ => {}
         }
     }
     // Pods and local volumes are bound to the name.

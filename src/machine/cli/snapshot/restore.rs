@@ -77,6 +77,7 @@ impl Invocation {
         if self.is_running() {
             return self.restore_running(args, source, is_plain);
         }
+        crate::cli::install::require_disk(data_dir)?;
         coracle_node::disk::release_reserve(data_dir);
         let _lock = DataDirLock::take(data_dir)?;
         let offsite = (!is_plain).then(|| s3::without_server(&self.instance, self.flags.clone())).transpose()?;

@@ -132,6 +132,8 @@ mod tests {
 
         let files = take(&offsite, "new").await;
         assert_eq!(listed().await, ["new"]);
+        files.storage.write(&files.index_name("new"), vec![0; 100]).await.unwrap();
+        assert_eq!(listed().await, [""; 0], "a damaged index is no error");
         files.storage.delete(&files.index_name("new")).await.unwrap();
         assert_eq!(listed().await, [""; 0]);
         record::change(&server.node, &server.cluster_key, replace_ca).await.unwrap();

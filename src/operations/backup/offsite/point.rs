@@ -15,6 +15,7 @@ use super::Offsite;
 use super::collection::Companion;
 use super::files::{Files, Stream};
 use super::index::{File, Index, Kind, Total};
+use super::seal::SealError;
 use super::storage::Storage;
 use crate::snapshots::make_dir;
 
@@ -102,7 +103,7 @@ impl Point {
         let (objects, key) = (self.files.companions().await?, Some(self.files.keys.id.as_str()));
         let indexes = objects.iter().filter_map(|name| Companion::parse(name)).filter(|it| it.key == key);
         for companion in indexes.take(MAX_INDEXES) {
-            let Some(other) = self.files.read_index(companion.copy).await?.filter(&is_wanted) else { continue };
+            let Some(other) = self.files.intact_index(companion.copy).await?.filter(&is_wanted) else { continue };
             self.index.files.retain(|file| file.kind.is_addressed());
             self.index.files.extend(other.files.into_iter().filter(|file| !file.kind.is_addressed()));
             (self.index.server, self.index.settings, self.index.omitted) =
@@ -159,6 +160,17 @@ impl Point {
 }
 
 impl Files {
+    /// A damaged index counts as none, so that it does not hide those of other points.
+    async fn intact_index(&self, copy: &str) -> anyhow::Result<Option<Index>> {
+        match self.read_index(copy).await {
+            Err(error) if error.is::<SealError>() => {
+                tracing::warn!(error = format!("{error:#}"), "skipping the damaged index of a recovery point");
+                Ok(None)
+            }
+            read => read,
+        }
+    }
+
     /// The objects that belong to copies, newest first. The index of a running or failed upload may list files that do not exist.
     async fn companions(&self) -> anyhow::Result<Vec<String>> {
         let mut objects = self.storage.objects(&self.points_folder()).await?;
@@ -184,7 +196,7 @@ impl Offsite {
         for group in [present, former] {
             for companion in group.into_iter().take(MAX_INDEXES) {
                 let Some(reader) = reader(companion.key) else { continue };
-                let listed = reader.read_index(companion.copy).await?.unwrap_or_default().files;
+                let listed = reader.intact_index(companion.copy).await?.unwrap_or_default().files;
                 let is_new = |it: &File| it.kind == Kind::Node && names.insert((it.name.clone(), it.note.clone()));
                 found.extend(listed.into_iter().filter(is_new));
             }
