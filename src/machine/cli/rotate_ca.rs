@@ -52,9 +52,12 @@ pub fn run(instance: &Instance, args: &RotateCaArgs) -> anyhow::Result<ExitCode>
     }
     let request = Request { trust_old_for: args.trust_old_for.map(|time| time.as_secs()), now: args.now };
     Client::open(instance)?.invoke(endpoints::BEGIN_ROTATION.with(&request))?;
-    print_line(
-        "Replacing the cluster's CAs, service account key and sealing key. Nothing restarts, and the rotation continues if this command exits.",
-    );
+    print_line(if before.phase.is_some() {
+        "A rotation is already under way, so this only ends it sooner. If a server has been stolen since it began, that server \
+         may have the new keys: repeat this command when the rotation has ended."
+    } else {
+        "Replacing the cluster's CAs, service account key and sealing key. Nothing restarts, and the rotation continues if this command exits."
+    });
     let signed = before.phase != Some(Phase::Issue);
     watch(instance, before.generation + u64::from(signed))?;
     Ok(ExitCode::SUCCESS)
@@ -122,9 +125,8 @@ fn finish(data_dir: &Path, view: &RotationView, left: &[&str]) -> anyhow::Result
             "The old keys are no longer trusted. Restart pods that read the CA only at startup, and replace kubeconfigs on other machines.",
         ),
         Some(ends) => {
-            print_line(format_args!(
-                "The new keys are in use. The old keys are trusted until {ends:.0}; --now expires them earlier."
-            ));
+            let hint = if view.early { "" } else { "; --now expires them earlier" };
+            print_line(format_args!("The new keys are in use. The old keys are trusted until {ends:.0}{hint}."));
             print_line(
                 "Before then, restart pods that read the CA only at startup, and replace kubeconfigs on other machines.",
             );

@@ -83,7 +83,8 @@ fn a_cluster_begins_with_supplied_cas_and_can_replace_them() {
 
     cluster.hosts[first].coracle(&["certificate", "rotate-ca"]).unwrap();
     assert_eq!(codes(&cluster, "root.crt"), ["200"; 2]);
-    cluster.hosts[first].coracle(&["certificate", "rotate-ca", "--now"]).unwrap();
+    let printed = cluster.hosts[first].coracle(&["certificate", "rotate-ca", "--now"]).unwrap();
+    assert!(printed.contains("already under way"), "{printed}");
     assert_eventually!(60, "the supplied keys are no longer trusted", {
         let found = codes(&cluster, "server-ca.crt");
         if found == ["401"; 2] { Ok(()) } else { Err(format!("{found:?}")) }
