@@ -31,8 +31,13 @@ pub struct BackupArgs {
 
 /// Runs the command. A part that fails does not stop the other.
 pub fn run(BackupArgs { check, instance }: &BackupArgs) -> anyhow::Result<ExitCode> {
-    let Report { has_destination, volumes, .. } = request(instance, Operation::Coverage)?;
+    let Report { has_destination, is_witness, volumes, .. } = request(instance, Operation::Coverage)?;
     ensure!(has_destination, "this server has no destination for backups: set backup-to; see docs/guide/backup.md");
+    ensure!(
+        !is_witness,
+        "a witness reaches neither the volumes nor the imported images: run this on a full server, or save only the objects \
+         with `coracle snapshot save`"
+    );
     let perform = |claims: usize, order| if claims > 0 { volume::perform(instance, &order) } else { Ok(()) };
     let results = if *check {
         // The point comes first, because its check notices a new secret, which voids earlier checks of the volumes.

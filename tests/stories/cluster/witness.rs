@@ -84,6 +84,9 @@ fn the_point_of_a_surviving_witness_recovers_a_full_server() {
     cluster.start(WITNESS);
     assert_eventually!(120, "the witness is ready", cluster.hosts[WITNESS].coracle(&["ready"]));
     cluster.hosts[WITNESS].coracle(&["snapshot", "save"]).unwrap();
+    assert!(cluster.hosts[WITNESS].coracle(&["backup"]).unwrap_err().contains("run this on a full server"));
+    let checked = cluster.hosts[1].coracle(&["backup", "--check"]).unwrap();
+    assert!(checked.lines().any(|line| line.starts_with("Point") && line.contains("-s2-")), "{checked}");
     (0..WITNESS).for_each(|server| cluster.hosts[server].kill9());
 
     let new = cluster.add(Role::Server, &[]);

@@ -57,7 +57,9 @@ pub(super) fn run(args: &RecoverArgs, unfinished: Option<Journal>) -> anyhow::Re
     runtime()?.block_on(Box::pin(async {
         let opened = Box::pin(async {
             let fetched = offsite.fetch(&source, data_dir).await?;
-            let mut point = fetched.point(data_dir).await?;
+            let mut point = fetched.point(data_dir).await.with_context(|| {
+                format!("read the files of {}; if this persists, name another .sealed file beside it", fetched.origin)
+            })?;
             if let Some(point) = point.as_mut().filter(|point| settings::is_witness(&point.index.settings)) {
                 Box::pin(complete_witness(point, &fetched)).await?;
             }
@@ -101,12 +103,13 @@ async fn complete_witness(point: &mut Point, fetched: &Fetched) -> anyhow::Resul
     };
     match point.change_server(is_wanted).await {
         Ok(Some(time)) => print_line(format_args!(
-            "A witness took this point, so the settings and manifests are those that {} had at {time:.0}.",
+            "A witness took this point, so the settings and manifests are those that {} had at {time:.0}. Images that were \
+             imported after the last point of a full server are missing.",
             point.index.server
         )),
         // A key that may not list can still open a point by its full name.
         Err(error) if !is_denied(&error) => return Err(error.context("find the point of a full server")),
-        _ => print_line("A witness took this point, so it has only the settings and manifests of that machine."),
+        _ => print_line("A witness took this point, so it lacks the settings and manifests of the full servers."),
     }
     Ok(())
 }

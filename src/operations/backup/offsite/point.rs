@@ -94,23 +94,25 @@ impl Point {
         Ok(missing.totals().into_iter().map(explain).collect())
     }
 
-    /// Replaces what belongs to the point's server by the settings, manifests and audit log of the newest point that `is_wanted`
-    /// accepts. Returns the time of that point, if there is one.
+    /// Replaces what belongs to the point's server by the settings, manifests and audit log of the point nearest in time that
+    /// `is_wanted` accepts. Returns the time of that point, if there is one.
     ///
     /// # Errors
     /// The destination cannot be listed, or an index cannot be read.
     pub async fn change_server(&mut self, is_wanted: impl Fn(&Index) -> bool) -> anyhow::Result<Option<Timestamp>> {
         let (objects, key) = (self.files.companions().await?, Some(self.files.keys.id.as_str()));
         let indexes = objects.iter().filter_map(|name| Companion::parse(name)).filter(|it| it.key == key);
+        let mut nearest: Option<Index> = None;
+        let distance = |other: &Index| other.created.duration_since(self.index.created).abs();
         for companion in indexes.take(MAX_INDEXES) {
-            let Some(other) = self.files.intact_index(companion.copy).await?.filter(&is_wanted) else { continue };
-            self.index.files.retain(|file| file.kind.is_addressed());
-            self.index.files.extend(other.files.into_iter().filter(|file| !file.kind.is_addressed()));
-            (self.index.server, self.index.settings, self.index.omitted) =
-                (other.server, other.settings, other.omitted);
-            return Ok(Some(other.created));
+            let other = self.files.intact_index(companion.copy).await?.filter(&is_wanted);
+            nearest = nearest.into_iter().chain(other).min_by_key(distance);
         }
-        Ok(None)
+        let Some(other) = nearest else { return Ok(None) };
+        self.index.files.retain(|file| file.kind.is_addressed());
+        self.index.files.extend(other.files.into_iter().filter(|file| !file.kind.is_addressed()));
+        (self.index.server, self.index.settings, self.index.omitted) = (other.server, other.settings, other.omitted);
+        Ok(Some(other.created))
     }
 
     /// Writes the files of a kind below `root`, except those that exist. It can be repeated after an interruption.

@@ -18,6 +18,7 @@ use crate::volumes::Volumes;
 #[serde(rename_all = "camelCase")]
 pub struct Report {
     pub has_destination: bool,
+    pub is_witness: bool,
     pub view: BackupView,
     pub volumes: Coverage,
 }
@@ -25,7 +26,12 @@ pub struct Report {
 pub(super) async fn report(admin: &Admin) -> anyhow::Result<Report> {
     let volumes = of_volumes(admin).await.context("the volumes cannot be read from the store")?;
     let view = view(&uploads(&admin.cluster).await, Record::read(&admin.cluster.node), &volumes);
-    Ok(Report { has_destination: admin.settings.snapshots.s3.is_enabled(), view, volumes })
+    Ok(Report {
+        has_destination: admin.settings.snapshots.s3.is_enabled(),
+        is_witness: admin.settings.is_witness,
+        view,
+        volumes,
+    })
 }
 
 /// The backups for `coracle status`, or else the advice to have some. `offsite` is the state of the servers that upload.
@@ -40,7 +46,7 @@ pub(super) async fn for_status(admin: &Admin, offsite: &[OffsiteView]) -> (Optio
     if offsite.is_empty() {
         return (None, advice(volumes.lacking, coracle_registry::has_images(node.store())));
     }
-    (Some(view(offsite, Record::read(node), &volumes)), None)
+    (Some(view(&without_witnesses(&admin.cluster, offsite.to_vec()), Record::read(node), &volumes)), None)
 }
 
 pub(super) async fn of_volumes(admin: &Admin) -> Option<Coverage> {
@@ -57,7 +63,20 @@ pub(super) async fn newest_point(cluster: &Cluster, folder: &str) -> Option<Snap
 
 async fn uploads(cluster: &Cluster) -> Vec<OffsiteView> {
     let members = Box::pin(member_probes::collect(cluster)).await;
-    offsite::collect(cluster, &members).await
+    without_witnesses(cluster, offsite::collect(cluster, &members).await)
+}
+
+/// The point of a witness has neither the imported images nor the files of a full server, so it shows nothing about a recovery.
+/// It counts only on that witness, when no other server has one.
+fn without_witnesses(cluster: &Cluster, mut views: Vec<OffsiteView>) -> Vec<OffsiteView> {
+    let (members, witnesses) = (cluster.node.members(), crate::witness::all(&cluster.node));
+    let is_witness = |name: &str| members.iter().any(|member| member.name == name && witnesses.contains(&member.id));
+    if views.iter().any(|view| view.last_good.is_some() && view.server != cluster.name) {
+        for view in views.iter_mut().filter(|view| is_witness(&view.server)) {
+            (view.last_good, view.age_seconds) = (None, None);
+        }
+    }
+    views
 }
 
 /// The server with the newest point.
