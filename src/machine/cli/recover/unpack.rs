@@ -109,7 +109,7 @@ async fn complete_witness(point: &mut Point, fetched: &Fetched) -> anyhow::Resul
         )),
         // A key that may not list can still open a point by its full name.
         Err(error) if !is_denied(&error) => return Err(error.context("find the point of a full server")),
-        _ => print_line("A witness took this point, so it lacks the settings and manifests of the full servers."),
+        _ => print_line("A witness took this point, so it lacks imported images and the files of the full servers."),
     }
     Ok(())
 }

@@ -15,11 +15,12 @@ use super::Offsite;
 use super::collection::Companion;
 use super::files::{Files, Stream};
 use super::index::{File, Index, Kind, Total};
+use super::name::CopyName;
 use super::seal::SealError;
 use super::storage::Storage;
 use crate::snapshots::make_dir;
 
-/// The newest indexes that are searched for the files of nodes, or for those of another server.
+/// The newest indexes that [`Offsite::node_files`] reads.
 const MAX_INDEXES: usize = 20;
 
 /// The files that belong to a snapshot.
@@ -102,17 +103,19 @@ impl Point {
     pub async fn change_server(&mut self, is_wanted: impl Fn(&Index) -> bool) -> anyhow::Result<Option<Timestamp>> {
         let (objects, key) = (self.files.companions().await?, Some(self.files.keys.id.as_str()));
         let indexes = objects.iter().filter_map(|name| Companion::parse(name)).filter(|it| it.key == key);
-        let mut nearest: Option<Index> = None;
-        let distance = |other: &Index| other.created.duration_since(self.index.created).abs();
-        for companion in indexes.take(MAX_INDEXES) {
-            let other = self.files.intact_index(companion.copy).await?.filter(&is_wanted);
-            nearest = nearest.into_iter().chain(other).min_by_key(distance);
+        let mut copies: Vec<&str> = indexes.map(|it| it.copy).collect();
+        let created = |copy: &str| CopyName::parse(copy).map_or(Timestamp::MAX, |name| name.created);
+        let distance = |copy: &str| created(copy).duration_since(self.index.created).abs();
+        copies.order_by(|a, b| distance(a).cmp(&distance(b)));
+        for copy in copies {
+            let Some(other) = self.files.intact_index(copy).await?.filter(&is_wanted) else { continue };
+            self.index.files.retain(|file| file.kind.is_addressed());
+            self.index.files.extend(other.files.into_iter().filter(|file| !file.kind.is_addressed()));
+            (self.index.server, self.index.settings, self.index.omitted) =
+                (other.server, other.settings, other.omitted);
+            return Ok(Some(other.created));
         }
-        let Some(other) = nearest else { return Ok(None) };
-        self.index.files.retain(|file| file.kind.is_addressed());
-        self.index.files.extend(other.files.into_iter().filter(|file| !file.kind.is_addressed()));
-        (self.index.server, self.index.settings, self.index.omitted) = (other.server, other.settings, other.omitted);
-        Ok(Some(other.created))
+        Ok(None)
     }
 
     /// Writes the files of a kind below `root`, except those that exist. It can be repeated after an interruption.

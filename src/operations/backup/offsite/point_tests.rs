@@ -201,6 +201,24 @@ async fn only_new_data_is_sent_and_everything_returns() {
 }
 
 #[tokio::test]
+async fn a_point_takes_the_files_of_the_nearest_wanted_server_and_keeps_its_images() {
+    let mut site = Site::new().await;
+    let at = |second: u8| jiff::Timestamp::from_second(second.into()).unwrap();
+    for (server, second) in [(1, 10), (1, 48), (3, 49), (2, 50), (1, 55)] {
+        site.write("server/manifests/a.yaml", &vec![0; second.into()]);
+        site.push(&[second]);
+        let index = Index { created: at(second), ..site.index(server) };
+        site.files().store(&copy(server, second), &index, &site.contents, &[]).await.unwrap();
+        site.files().storage.write(&copy(server, second), vec![1]).await.unwrap();
+    }
+    let mut point = site.point(&copy(2, 50)).await;
+    assert_eq!(point.change_server(|other| other.server == "n1").await.unwrap(), Some(at(48)));
+    let totals = point.index.totals();
+    assert_eq!((totals[&Kind::Manifest].bytes, totals[&Kind::Pushed].files), (48, 4));
+    assert_eq!(point.change_server(|_| false).await.unwrap(), None);
+}
+
+#[tokio::test]
 async fn an_index_may_be_larger_than_other_responses() {
     let (site, mut index) = (Site::new().await, Index::default());
     index.omitted.push("x".repeat(9 << 20));
