@@ -68,7 +68,8 @@ part_unit() {
 	local programs
 	programs=$(unit_programs)
 	step side_by_side < <(awk -F'\t' -v OFS='\t' '{ print $1, "env", "--chdir=" $2, "RUSTC_BOOTSTRAP=1", $3, "-Zunstable-options", "--report-time" }' <<<"$programs")
-	sed -n 's/^test \(.*\) \.\.\. .* <\([0-9.]*\)s>$/unit test\t\1\t\2\t/p' "$output" >>"$run/times.tsv"
+	# Other jobs append too, so each line must be one write.
+	sed -un 's/^test \(.*\) \.\.\. .* <\([0-9.]*\)s>$/unit test\t\1\t\2\t/p' "$output" >>"$run/times.tsv"
 }
 part_raft() { each_test raft tests/stories/main.rs; }
 part_runtime() {
