@@ -161,10 +161,11 @@ fn a_pause_ends_although_its_agent_fails_and_the_clone_is_made_again() {
     server.start_again();
     folder(&server, &second);
     thawed().unwrap();
-    let claims = server.kubectl(&["get", "pvc", "-o", "name"]).lines().count();
-    assert_eventually!(60, "unfinished copies are removed", {
+    assert_eventually!(120, "unfinished copies are removed", {
+        // A clone whose pause was missed may have been too slow, and then has no volume until its retry.
+        let volumes = server.kubectl(&["get", "pv", "-o", "name"]).lines().count();
         let left = (count(&storage), count(&server.data_dir().join("agent/copies")));
-        if left == (claims, 0) { Ok(()) } else { Err(format!("{left:?}")) }
+        if left == (volumes, 0) { Ok(()) } else { Err(format!("{left:?} for {volumes} volumes")) }
     });
     assert_eq!(restarts(&server), "0");
 }

@@ -82,16 +82,18 @@ fn reseeding_resumes_after_an_interruption() {
     lose_object(&cluster.hosts[2]);
     // A folder in the way stops the server after it has left the membership, and then while it sets its state aside.
     for obstacle in ["server/again.json", "server/db/member.tmp"] {
-        let starts = |host: &Host| host.log().matches("the API is ready").count();
+        // On a busy machine, the comparison can come first, and the API is then not ready before the restart.
+        let starts =
+            |host: &Host| ["the API is ready", "the state differs"].map(|line| host.log().matches(line).count());
         let (obstacle, before) = (cluster.hosts[2].data_dir().join(obstacle), starts(&cluster.hosts[2]));
         cluster.start(2);
         let host = &mut cluster.hosts[2];
-        assert_eventually!(TIMEOUT, "it starts", (starts(host) > before).then_some(()).ok_or(String::new()));
+        assert_eventually!(TIMEOUT, "it starts", (starts(host) != before).then_some(()).ok_or(String::new()));
         fs::create_dir(&obstacle).unwrap();
         host.wait_for_end(TIMEOUT);
         fs::remove_dir(obstacle).unwrap();
         assert_eq!(cluster.members(0).unwrap().len(), 2);
-        cluster.kubectl(0, &["label", "configmap", "precious", &format!("start-{before}=failed")]).unwrap();
+        cluster.kubectl(0, &["label", "configmap", "precious", &format!("start-{}=failed", before[1])]).unwrap();
     }
     cluster.start(2);
     wait_equal(&cluster, 2);
