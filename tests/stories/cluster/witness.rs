@@ -1,12 +1,13 @@
 //! Two machines and a witness.
 
+use std::process::Command;
 use std::time::Duration;
 
 use super::agents::node_is;
 use super::dead_machine::unplug;
 use super::hosts::{Cluster, Role};
 use super::switch::Weather;
-use crate::harness::printed;
+use crate::harness::{printed, run};
 use crate::{assert_eventually, recover};
 
 const WITNESS: usize = 2;
@@ -91,8 +92,14 @@ fn the_point_of_a_surviving_witness_recovers_a_full_server() {
 
     let new = cluster.add(Role::Server, &[]);
     let arguments = ["recover", &backups, "--passphrase-file", &passphrase, "--", "--disable-agent"];
+    let in_backups = |script| run(Command::new("sh").current_dir(&backups).args(["-ec", script]));
+    in_backups("cp -a points ../points; rm points/*/*-s[12]-*.index");
+    let refusal = recover::command(&cluster.hosts[new]).args(arguments).output().unwrap();
+    let refusal = String::from_utf8_lossy(&refusal.stderr);
+    assert!(refusal.contains("nothing was changed") && refusal.contains("is a witness's"), "{refusal}");
+    in_backups("cp -a ../points .");
     let text = printed(recover::command(&cluster.hosts[new]).args(arguments));
-    assert!(text.contains("The cluster is recovered"), "{text}");
+    assert!(text.contains("The cluster is recovered") && text.contains("because a witness took the point"), "{text}");
     cluster.kubectl(new, &["get", "configmap", "kept"]).unwrap();
     let members = cluster.members(new).unwrap();
     assert_eq!(members.len(), 1, "{members:?}");

@@ -61,7 +61,7 @@ pub(super) fn run(args: &RecoverArgs, unfinished: Option<Journal>) -> anyhow::Re
                 format!("read the files of {}; if this persists, name another .sealed file beside it", fetched.origin)
             })?;
             if let Some(point) = point.as_mut().filter(|point| settings::is_witness(&point.index.settings)) {
-                Box::pin(complete_witness(point, &fetched)).await?;
+                Box::pin(complete_witness(point, &fetched, source.ends_with(".sealed"))).await?;
             }
             anyhow::Ok((point, fetched))
         });
@@ -89,7 +89,7 @@ pub(super) fn run(args: &RecoverArgs, unfinished: Option<Journal>) -> anyhow::Re
 }
 
 /// A witness may have the newest objects, but the settings and manifests that matter are those of a full server.
-async fn complete_witness(point: &mut Point, fetched: &Fetched) -> anyhow::Result<()> {
+async fn complete_witness(point: &mut Point, fetched: &Fetched, is_named: bool) -> anyhow::Result<()> {
     let members = coracle_raft::snapshot_head(&fetched.file)?.members;
     // The secret that has opened this point must fit those settings.
     let has_passphrase = settings::has_passphrase(&point.index.settings);
@@ -101,16 +101,21 @@ async fn complete_witness(point: &mut Point, fetched: &Fetched) -> anyhow::Resul
             && settings::has_passphrase(&other.settings) == has_passphrase
             && members.iter().any(|member| member.name == other.server)
     };
-    match point.change_server(is_wanted).await {
-        Ok(Some(time)) => print_line(format_args!(
-            "A witness took this point, so the settings and manifests are those that {} had at {time:.0}. Images that were \
-             imported after the last point of a full server are missing.",
-            point.index.server
-        )),
+    let lacks = match point.change_server(is_wanted).await {
+        Ok(Some(time)) => {
+            format!("the settings, manifests and imported images that {} got after {time:.0}", point.index.server)
+        }
         // A key that may not list can still open a point by its full name.
         Err(error) if !is_denied(&error) => return Err(error.context("find the point of a full server")),
-        _ => print_line("A witness took this point, so it lacks imported images and the files of the full servers."),
-    }
+        _ if is_named => "the settings, manifests and imported images of the full servers".to_owned(),
+        _ => bail!(
+            "the newest point, {}, is a witness's, and no intact point of a full server has the same keys: name the .sealed \
+             file of a full server, or this one to do without their settings, manifests and imported images",
+            fetched.origin
+        ),
+    };
+    // Until the next point, `coracle status` must not take this one for a whole backup.
+    point.index.omitted.push(format!("{lacks}, because a witness took the point"));
     Ok(())
 }
 
