@@ -99,7 +99,8 @@ fn the_point_of_a_surviving_witness_recovers_a_full_server() {
     assert!(refusal.contains("nothing was changed") && refusal.contains("is a witness's"), "{refusal}");
     in_backups("cp -a ../points .");
     let text = printed(recover::command(&cluster.hosts[new]).args(arguments));
-    assert!(text.contains("The cluster is recovered") && text.contains("because a witness took the point"), "{text}");
+    assert!(text.contains("The cluster is recovered") && text.contains("Not recovered: any settings"), "{text}");
+    assert!(text.contains("the last backup of server s2 lacks"), "{text}");
     cluster.kubectl(new, &["get", "configmap", "kept"]).unwrap();
     let members = cluster.members(new).unwrap();
     assert_eq!(members.len(), 1, "{members:?}");

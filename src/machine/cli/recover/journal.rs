@@ -8,6 +8,8 @@ use coracle_migrate::switch::files;
 use serde::{Deserialize, Serialize};
 
 use super::RecoverArgs;
+use crate::cli::client::print_line;
+use crate::cli::terminal::excerpt;
 use crate::configuration::is_member;
 
 const FILE: &str = "server/recover.json";
@@ -30,6 +32,10 @@ pub(super) struct Journal {
 }
 
 impl Journal {
+    pub fn print_omitted(&self) {
+        self.omitted.iter().for_each(|what| print_line(format_args!("Not recovered: {}", excerpt(what))));
+    }
+
     /// The recovery that this command continues, if any. Fails on a machine that belongs to a cluster in any other way.
     pub fn resume(args: &RecoverArgs) -> anyhow::Result<Option<Journal>> {
         let (data_dir, path) = (&args.instance.data_dir, args.instance.data_dir.join(FILE));

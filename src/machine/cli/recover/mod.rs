@@ -85,6 +85,7 @@ pub fn run(mut args: RecoverArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(url) = &args.join {
+        journal.print_omitted();
         print_line(format_args!("This server has joined {url}."));
         return Journal::remove(&args.instance.data_dir).map(|()| ExitCode::SUCCESS);
     }

@@ -61,6 +61,7 @@ pub(super) fn run(args: &RecoverArgs, unfinished: Option<Journal>) -> anyhow::Re
                 format!("read the files of {}; if this persists, name another .sealed file beside it", fetched.origin)
             })?;
             if let Some(point) = point.as_mut().filter(|point| settings::is_witness(&point.index.settings)) {
+                // A repetition names the point of the first run, which has accepted it.
                 Box::pin(complete_witness(point, &fetched, source.ends_with(".sealed"))).await?;
             }
             anyhow::Ok((point, fetched))
@@ -103,19 +104,19 @@ async fn complete_witness(point: &mut Point, fetched: &Fetched, is_named: bool) 
     };
     let lacks = match point.change_server(is_wanted).await {
         Ok(Some(time)) => {
-            format!("the settings, manifests and imported images that {} got after {time:.0}", point.index.server)
+            format!("any settings, manifests and imported images that {} got after {time:.0}", point.index.server)
         }
         // A key that may not list can still open a point by its full name.
-        Err(error) if !is_denied(&error) => return Err(error.context("find the point of a full server")),
+        Err(error) if !(is_named && is_denied(&error)) => return Err(error.context("find the point of a full server")),
         _ if is_named => "the settings, manifests and imported images of the full servers".to_owned(),
         _ => bail!(
-            "the newest point, {}, is a witness's, and no intact point of a full server has the same keys: name the .sealed \
+            "the newest point, {}, is a witness's, and no point of a full server fits it: name the .sealed \
              file of a full server, or this one to do without their settings, manifests and imported images",
             fetched.origin
         ),
     };
     // Until the next point, `coracle status` must not take this one for a whole backup.
-    point.index.omitted.push(format!("{lacks}, because a witness took the point"));
+    point.index.omitted.insert(0, format!("{lacks}, because a witness took the point"));
     Ok(())
 }
 

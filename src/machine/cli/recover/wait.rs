@@ -72,7 +72,7 @@ pub(super) fn run(args: &RecoverArgs, journal: &Journal) -> anyhow::Result<ExitC
         Verdict { problems, advice, ..Verdict::default() }.print();
     }
     print_line("");
-    journal.omitted.iter().for_each(|what| print_line(format_args!("Not recovered: {}", excerpt(what))));
+    journal.print_omitted();
     unready.iter().for_each(|(name, why)| print_line(format_args!("Not ready: {name}: {}", excerpt(why))));
     if machines.is_empty() {
         ensure!(unready.is_empty(), "the cluster has no node for its applications: join one, and repeat this command");
