@@ -156,11 +156,14 @@ impl Growth {
             .map(|track| &track.volume)
     }
 
+    /// Its last growth, unless that is too old to have caused the shortage.
+    fn recent_spurt(&self, track: &Track) -> Option<Size> {
+        let (spurt, since) = track.spurt.zip(self.short_since)?;
+        (since.saturating_duration_since(spurt.at) <= RECENT).then_some(spurt)
+    }
+
     fn is_filling(&self, track: &Track) -> bool {
-        let Some((spurt, since)) = track.spurt.zip(self.short_since) else { return false };
-        if since.saturating_duration_since(spurt.at) > RECENT {
-            return false;
-        }
+        let Some(spurt) = self.recent_spurt(track) else { return false };
         let least = self.level.least_growth();
         // Nothing can grow on a disk that is completely full, so the last growth must do.
         if self.level.available < SIGNIFICANT.bytes && spurt.growth >= least {
@@ -168,16 +171,27 @@ impl Growth {
         }
         // Its growth must be a good part of what the disk has lost.
         track.base.is_some_and(|(base, available)| {
-            track.size.bytes.saturating_sub(base.bytes) >= least.max(available.saturating_sub(self.level.available) / 4)
+            track.size.bytes.saturating_sub(base.bytes) >= least.max(self.share_of_loss(available))
         })
+    }
+
+    /// The part of what the disk has lost since it had `available` bytes that makes a volume its cause.
+    fn share_of_loss(&self, available: u64) -> u64 {
+        available.saturating_sub(self.level.available) / 4
     }
 
     /// Whether measurements are missing that could show an overgrown volume.
     pub fn is_undecided(&self, now: Instant) -> bool {
         let Some(since) = self.short_since else { return false };
         let is_open = |track: &Track| {
-            let has_two = track.base.is_some_and(|(base, _)| track.size.at > base.at);
-            !track.volume.pods.is_empty() && (track.size.at < since || (track.is_beyond_claim() && !has_two))
+            // A writer may be too slow for two measurements to convict it. Waiting is safe while the disk loses little.
+            let may_grow = |available: u64| {
+                self.recent_spurt(track).is_some()
+                    && !self.is_filling(track)
+                    && self.share_of_loss(available) < self.level.least_growth()
+            };
+            let is_judged = track.base.is_some_and(|(base, available)| track.size.at > base.at && !may_grow(available));
+            !track.volume.pods.is_empty() && (track.size.at < since || (track.is_beyond_claim() && !is_judged))
         };
         // After a start, the volume that has caused a marker may not be measured yet.
         let is_waiting = self.volumes.values().any(is_open) || (self.has_marker && !self.is_held());
@@ -265,5 +279,15 @@ mod tests {
         assert_eq!(verdict(&[(200, 500), (200, 20)]), (false, true));
         assert_eq!(verdict(&[(200, 500), (200, 20), (200, 20)]), (false, false));
         assert_eq!(verdict(&[(200, 500), (200, 20), (210, 10)]), (true, false));
+    }
+
+    #[test]
+    fn a_slow_writer_is_watched_until_it_is_convicted_or_the_disk_fills_without_it() {
+        assert_eq!(verdict(&[(200, 500), (203, 39), (206, 36)]), (false, true));
+        assert_eq!(verdict(&[(200, 500), (203, 39), (203, 39)]), (false, true), "it writes in bursts");
+        assert_eq!(verdict(&[(200, 500), (203, 39), (206, 36), (209, 33)]), (true, false));
+        assert_eq!(verdict(&[(200, 500), (203, 39), (204, 10)]), (false, false));
+        let resting = [&[(200, 500)][..], &[(203, 39); 16]].concat();
+        assert_eq!(verdict(&resting), (false, false));
     }
 }
