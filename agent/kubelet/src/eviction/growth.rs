@@ -22,6 +22,8 @@ const NEAR_FACTOR: u64 = 4;
 const RECENT: Duration = Duration::from_secs(15);
 /// The least and the most time that a shortage waits for the measurements of volumes.
 const DECISION_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// It waits longer for a volume that grows fast enough to count as overgrown within this time.
+const SLOWEST_GROWTH: Duration = Duration::from_mins(10);
 
 /// What a disk has, in bytes.
 #[derive(Clone, Copy, Default)]
@@ -51,9 +53,10 @@ impl Level {
 
     /// A measurement in the unit of this level. `last` is the previous result for its volume.
     fn convert(self, size: Size, last: Option<Size>) -> Size {
-        let Some(unit) = self.inode_bytes else { return size };
-        let bytes = size.inodes.saturating_mul(unit);
-        let growth = last.map_or(0, |last| bytes.saturating_sub(last.bytes));
+        let (bytes, growth) =
+            self.inode_bytes.map_or((size.bytes, size.growth), |unit| (size.inodes.saturating_mul(unit), 0));
+        // There may have been several measurements since.
+        let growth = last.map_or(0, |last| bytes.saturating_sub(last.bytes)).max(growth);
         Size { bytes, growth, ..size }
     }
 
@@ -83,6 +86,8 @@ struct Track {
     size: Size,
     /// Its first measurement while it is followed, and what was available then.
     base: Option<(Size, u64)>,
+    /// The same since the disk is short, because another file may have taken much room before.
+    onset: Option<(Size, u64)>,
     /// The last measurement that showed growth.
     spurt: Option<Size>,
 }
@@ -122,7 +127,6 @@ impl Growth {
     fn observe(&mut self, volumes: Vec<Measured>, level: Level, now: Instant) {
         if level.inode_bytes.is_some() != self.level.inode_bytes.is_some() {
             self.restart();
-            self.short_since = None;
         }
         // Some file systems vary their number of inodes, and measurements must stay comparable.
         let unit = level.inode_bytes.and(self.level.inode_bytes).or(level.inode_bytes);
@@ -136,10 +140,13 @@ impl Growth {
         for volume in volumes {
             let Some(size) = volume.size else { continue };
             let size = level.convert(size, before.get(&volume.path).map(|track| track.size));
-            let (base, spurt) = before.remove(&volume.path).map_or((None, None), |track| (track.base, track.spurt));
-            let base = base.or((size.at >= since).then_some((size, level.available)));
+            let (base, onset, spurt) =
+                before.remove(&volume.path).map_or((None, None, None), |track| (track.base, track.onset, track.spurt));
+            let first =
+                |known: Option<_>, since: Instant| known.or((size.at >= since).then_some((size, level.available)));
+            let (base, onset) = (first(base, since), self.short_since.and_then(|since| first(onset, since)));
             let spurt = if size.growth > 0 { Some(size) } else { spurt };
-            self.volumes.insert(volume.path.clone(), Track { volume, size, base, spurt });
+            self.volumes.insert(volume.path.clone(), Track { volume, size, base, onset, spurt });
         }
     }
 
@@ -170,7 +177,7 @@ impl Growth {
             return true;
         }
         // Its growth must be a good part of what the disk has lost.
-        track.base.is_some_and(|(base, available)| {
+        track.base.into_iter().chain(track.onset).any(|(base, available)| {
             track.size.bytes.saturating_sub(base.bytes) >= least.max(self.share_of_loss(available))
         })
     }
@@ -184,18 +191,25 @@ impl Growth {
     pub fn is_undecided(&self, now: Instant) -> bool {
         let Some(since) = self.short_since else { return false };
         let is_open = |track: &Track| {
-            // A writer may be too slow for two measurements to convict it. Waiting is safe while the disk loses little.
-            let may_grow = |available: u64| {
-                self.recent_spurt(track).is_some()
-                    && !self.is_filling(track)
-                    && self.share_of_loss(available) < self.level.least_growth()
-            };
-            let is_judged = track.base.is_some_and(|(base, available)| track.size.at > base.at && !may_grow(available));
-            !track.volume.pods.is_empty() && (track.size.at < since || (track.is_beyond_claim() && !is_judged))
+            let has_two = track.base.is_some_and(|(base, _)| track.size.at > base.at);
+            !track.volume.pods.is_empty() && (track.size.at < since || (track.is_beyond_claim() && !has_two))
         };
         // After a start, the volume that has caused a marker may not be measured yet.
         let is_waiting = self.volumes.values().any(is_open) || (self.has_marker && !self.is_held());
-        now.saturating_duration_since(since) < if is_waiting { DECISION_DELAY.1 } else { DECISION_DELAY.0 }
+        let waited = now.saturating_duration_since(since);
+        waited < if is_waiting { DECISION_DELAY.1 } else { DECISION_DELAY.0 }
+            || self.volumes.values().any(|track| self.is_suspect(track, waited))
+    }
+
+    /// Whether a volume may be filling the disk too slowly for a verdict so far. Waiting is safe only while the disk has some room,
+    /// and loses little of it.
+    fn is_suspect(&self, track: &Track, waited: Duration) -> bool {
+        let (Some((onset, available)), Some(_)) = (track.onset, self.recent_spurt(track)) else { return false };
+        let (least, grown) = (self.level.least_growth(), track.size.bytes.saturating_sub(onset.bytes));
+        let keeps_pace = grown.saturating_mul(SLOWEST_GROWTH.as_secs()) >= least.saturating_mul(waited.as_secs());
+        let is_safe = self.level.available >= least && self.share_of_loss(available) < least;
+        let is_writer = !track.volume.pods.is_empty() && track.is_beyond_claim();
+        is_writer && is_safe && grown < least && (keeps_pace || waited < DECISION_DELAY.1)
     }
 
     /// Whether the shortage is the work of a stopped pod. The claim of a volume without a pod may be unknown.
@@ -206,7 +220,7 @@ impl Growth {
 
     /// Growth before a pod was stopped is not held against the next pod.
     pub fn restart(&mut self) {
-        self.near_since = None;
+        (self.near_since, self.short_since) = (None, None);
         self.volumes.clear();
     }
 }
@@ -287,7 +301,13 @@ mod tests {
         assert_eq!(verdict(&[(200, 500), (203, 39), (203, 39)]), (false, true), "it writes in bursts");
         assert_eq!(verdict(&[(200, 500), (203, 39), (206, 36), (209, 33)]), (true, false));
         assert_eq!(verdict(&[(200, 500), (203, 39), (204, 10)]), (false, false));
-        let resting = [&[(200, 500)][..], &[(203, 39); 16]].concat();
-        assert_eq!(verdict(&resting), (false, false));
+        assert_eq!(verdict(&[(200, 500), (201, 15), (201, 0)]), (false, false), "the disk is full");
+        let after_another_file = [(200, 150), (203, 147), (206, 39), (209, 36), (212, 33)];
+        assert_eq!([4, 5].map(|steps| verdict(&after_another_file[..steps])), [(false, true), (true, false)]);
+        // One MiB is a fifth of the least growth, and so buys two minutes.
+        for (held, steps, is_undecided) in [(203, 13, true), (203, 17, false), (204, 55, true), (204, 65, false)] {
+            let resting = [vec![(200, 500), (203, 39)], vec![(held, 39); steps]].concat();
+            assert_eq!(verdict(&resting), (false, is_undecided), "{held} {steps}");
+        }
     }
 }
