@@ -201,13 +201,14 @@ impl Growth {
             || self.volumes.values().any(|track| self.is_suspect(track, waited))
     }
 
-    /// Whether a volume may be filling the disk too slowly for a verdict so far. Waiting is safe only while the disk has some room,
-    /// and loses little of it.
+    /// Whether a volume may be filling the disk too slowly for a verdict so far. Waiting is safe only while the disk has room
+    /// for the growth that a verdict needs, and loses little.
     fn is_suspect(&self, track: &Track, waited: Duration) -> bool {
         let (Some((onset, available)), Some(_)) = (track.onset, self.recent_spurt(track)) else { return false };
         let (least, grown) = (self.level.least_growth(), track.size.bytes.saturating_sub(onset.bytes));
         let keeps_pace = grown.saturating_mul(SLOWEST_GROWTH.as_secs()) >= least.saturating_mul(waited.as_secs());
-        let is_safe = self.level.available >= least && self.share_of_loss(available) < least;
+        let has_room = self.level.available >= least.saturating_sub(grown) + SIGNIFICANT.bytes;
+        let is_safe = has_room && self.share_of_loss(available) < least;
         let is_writer = !track.volume.pods.is_empty() && track.is_beyond_claim();
         is_writer && is_safe && grown < least && (keeps_pace || waited < DECISION_DELAY.1)
     }
@@ -302,6 +303,7 @@ mod tests {
         assert_eq!(verdict(&[(200, 500), (203, 39), (206, 36), (209, 33)]), (true, false));
         assert_eq!(verdict(&[(200, 500), (203, 39), (204, 10)]), (false, false));
         assert_eq!(verdict(&[(200, 500), (201, 15), (201, 0)]), (false, false), "the disk is full");
+        assert_eq!(verdict(&[(200, 500), (203, 8), (205, 6), (207, 4)]), (false, true));
         let after_another_file = [(200, 150), (203, 147), (206, 39), (209, 36), (212, 33)];
         assert_eq!([4, 5].map(|steps| verdict(&after_another_file[..steps])), [(false, true), (true, false)]);
         // One MiB is a fifth of the least growth, and so buys two minutes.
