@@ -23,6 +23,7 @@ const CGROUP_DEVICE: u32 = 6;
 const TCX_INGRESS: u32 = 46;
 const F_NO_PREALLOC: u32 = 1;
 const F_ALLOW_MULTI: u32 = 2;
+const LOAD_ATTEMPTS: usize = 10;
 
 /// The start of `union bpf_attr`. It is longer than any request here, because the kernel writes results beyond the request.
 type Attributes = [u64; 16];
@@ -206,8 +207,15 @@ impl Assembler {
         padded[..7].copy_from_slice(name);
         let head = pair(kind as u32, self.0.len() as u32);
         let license = address(c"Apache-2.0".as_ptr());
+        let request = [head, address(self.0.as_ptr()), license, 0, 0, 0, u64::from_ne_bytes(padded)];
         // SAFETY: the pointers lead to as many instructions as stated and to a C string. The command returns a descriptor.
-        unsafe { create(PROG_LOAD, &[head, address(self.0.as_ptr()), license, 0, 0, 0, u64::from_ne_bytes(padded)]) }
+        let load = || unsafe { create(PROG_LOAD, &request) };
+        // Any signal makes the verifier give up, such as that of a child that has ended.
+        let is_interrupted = |error: &io::Error| error.raw_os_error() == Some(libc::EAGAIN);
+        (1..LOAD_ATTEMPTS)
+            .map(|_| load())
+            .find(|loaded| !loaded.as_ref().is_err_and(is_interrupted))
+            .unwrap_or_else(load)
     }
 
     fn with_operand(&mut self, code: u8, target: Register, operand: Operand) {

@@ -89,6 +89,8 @@ impl Pair {
             (0..2).for_each(|node| self.node(node).run(wake_trigger));
             ends.make_up_for(&mut quiet_since);
             let counts = self.forwarded(|| (0..ROUND_TRIPS).for_each(|_| ends.exchange(100)));
+            let findings: Vec<_> = self.cluster.hosts.iter().flat_map(|host| host.config.findings.list()).collect();
+            println!("forwarded {counts:?}, with {findings:?}");
             (0..2).all(|node| if is_fast[node] { counts[node] == 0 } else { counts[node] >= 2 * ROUND_TRIPS })
         });
     }
