@@ -117,10 +117,11 @@ async fn an_election_that_waits_for_disks_is_no_loss_of_the_majority() {
     while begun.elapsed() < 5 * SLOW && node.has_majority() {
         let disks = [follower, other].map(|at| node.latency(cluster.node(at).id()).map(|latency| latency.disk));
         let is_late = disks.iter().flatten().all(|disk| *disk < begun.elapsed() / 6);
-        is_excused |= begun.elapsed() > 2 * SLOW && (disks.contains(&None) || is_late);
+        is_excused = disks.contains(&None) || is_late;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let has_majority = node.has_majority();
+    is_excused |= node.latency(cluster.node(other).id()).is_none();
     drop(node);
     cluster.members.iter().for_each(|member| member.disk.recover());
     println!("majority: {has_majority}, excused: {is_excused}");
