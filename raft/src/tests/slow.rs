@@ -111,21 +111,17 @@ async fn an_election_that_waits_for_disks_is_no_loss_of_the_majority() {
         cluster.members[at].disk.stall();
     }
     cluster.kill(leader).await;
-    // The promise holds while the voters are in contact and wait for a disk. A busy machine can break either condition.
+    // A failure shows whether the voters were in contact, and whether one was waiting for its disk.
     let (node, begun) = (cluster.node(follower).clone(), tokio::time::Instant::now());
-    let mut is_excused = false;
+    let mut disks = [None; 2];
     while begun.elapsed() < 5 * SLOW && node.has_majority() {
-        let disks = [follower, other].map(|at| node.latency(cluster.node(at).id()).map(|latency| latency.disk));
-        let is_late = disks.iter().flatten().all(|disk| *disk < begun.elapsed() / 6);
-        is_excused = disks.contains(&None) || is_late;
+        disks = [follower, other].map(|at| node.latency(cluster.node(at).id()).map(|latency| latency.disk));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let has_majority = node.has_majority();
-    is_excused |= node.latency(cluster.node(other).id()).is_none();
     drop(node);
     cluster.members.iter().for_each(|member| member.disk.recover());
-    println!("majority: {has_majority}, excused: {is_excused}");
-    assert!(has_majority || is_excused);
+    assert!(has_majority, "lost after {:?}, with these times of the disks: {disks:?}", begun.elapsed());
     cluster.put(follower, "/a", "1").await;
     cluster.end().await;
 }
