@@ -47,6 +47,7 @@ impl Node {
 fn a_pod_runs_in_containerd_with_the_built_in_network() {
     let mut node = Node::start();
     start_workload(&node.server, "web", IMAGE, None);
+    // containerd detaches a client's stdout as soon as the container's stderr ends, so the last line may not arrive.
     use_workload(&mut node.server, "web");
     assert!(field(&node.server, "node/n1", "{.status.nodeInfo.containerRuntimeVersion}").starts_with("containerd://"));
     await_no_remains(&node.server);

@@ -74,7 +74,8 @@ fn start_workload(server: &Server, name: &str, image: &str, class: Option<&str>)
 }
 
 /// Everything that a user does with that pod, also after the agent was killed.
-fn use_workload(server: &mut Server, name: &str) {
+/// Returns the last line that an attached client received before the container ended.
+fn use_workload(server: &mut Server, name: &str) -> Option<String> {
     let pod = format!("pod/{name}");
     await_field(server, &pod, "{.status.containerStatuses[*].ready}", "true true");
     let (ip, id) =
@@ -128,7 +129,7 @@ fn use_workload(server: &mut Server, name: &str) {
     let (line, rest) = reply.join().unwrap();
     assert_eq!(line.unwrap().unwrap(), "got this");
     input.write_all(b"end\n").unwrap();
-    assert_eq!(rest.map(Result::unwrap).last().as_deref(), Some("bye"));
+    let last_line = rest.map(Result::unwrap).last();
     attach.wait().unwrap();
     let restart =
         "{range .status.containerStatuses[?(@.name=='reader')]}{.restartCount} {.lastState.terminated.exitCode}{end}";
@@ -140,6 +141,7 @@ fn use_workload(server: &mut Server, name: &str) {
     server.kubectl(&["delete", &pod, "--wait=false"]);
     await_field(server, &pod, "{.status.containerStatuses[?(@.name=='web')].state.terminated.exitCode}", "7");
     server.kubectl(&["patch", &pod, "-p", r#"{"metadata":{"finalizers":null}}"#]);
+    last_line
 }
 
 /// Waits until no address, link, mount, cgroup or shim of any pod is left.

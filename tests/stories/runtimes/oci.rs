@@ -86,7 +86,7 @@ fn a_pod_runs_in_runc_with_the_overhead_of_its_class() {
     });
     server.kubectl(&["delete", "pod/limited", "--wait=false"]);
 
-    use_workload(&mut server, "web");
+    assert_eq!(use_workload(&mut server, "web").as_deref(), Some("bye"));
     await_no_remains(&server);
 }
 
@@ -98,7 +98,7 @@ fn the_default_runtime_may_be_crun() {
     start_workload(&server, "web", IMAGE, None);
     await_field(&server, "pod/web", "{.status.phase}", "Running");
     assert!(has_state_file(&server, "status"));
-    use_workload(&mut server, "web");
+    assert_eq!(use_workload(&mut server, "web").as_deref(), Some("bye"));
     await_no_remains(&server);
 }
 
@@ -118,7 +118,7 @@ fn the_containers_of_a_pod_share_one_gvisor() {
     assert!(exec(&server, "web", "busybox dmesg").unwrap().contains("gVisor"));
     let from_reader = ["exec", "web", "-c", "reader", "--", "busybox", "wget", "-qO-", "http://127.0.0.1:8080/"];
     assert_eq!(server.kubectl(&from_reader), "page");
-    use_workload(&mut server, "web");
+    assert_eq!(use_workload(&mut server, "web").as_deref(), Some("bye"));
     await_no_remains(&server);
     assert_eq!(owner(), before, "runsc changes the owner of its streams, so it must not get /dev/null");
 }
