@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 pub mod deleted;
+pub mod replicated;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
