@@ -18,6 +18,8 @@ use crate::Place;
 pub const COPIES: &str = "coracle.io/copies";
 /// On a PersistentVolume, while it has copies: its [`Record`].
 pub const RECORD: &str = "coracle.io/replication";
+/// On a PersistentVolume that has or awaits copies: its [`Status`].
+pub const STATUS: &str = "coracle.io/replication-status";
 /// On a PersistentVolume: the node whose copy an administrator has chosen, although it may be stale. The leader removes it.
 pub const PROMOTE: &str = "coracle.io/promote";
 /// The node's path that takes a [`Request`] and returns a [`Report`].
@@ -74,6 +76,34 @@ pub enum Standing {
     Both,
     /// The record may be older than the copies.
     Void,
+}
+
+/// For people. No decision depends on it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    pub health: Health,
+    /// When `health` last changed, as in RFC 3339.
+    pub since: String,
+    /// The cause or the obstacle, if one is known.
+    pub detail: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Health {
+    /// Its data is being copied between a plain folder and the copies, or waits for that.
+    Converting,
+    Replicated,
+    /// It serves, and the second copy is catching up.
+    Resyncing,
+    /// It serves without a second copy.
+    OneCopy,
+    /// It does not serve, and the leader can change that by itself.
+    Interrupted,
+    /// The primary does not respond, but is connected to the secondary.
+    Unobserved,
+    /// No copy that responds is known to have every write, so it waits for a machine or for [`PROMOTE`].
+    Undecided,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
