@@ -302,6 +302,11 @@ codes! {
         VolumeRestorePartial "volume-restore-partial",
         VolumeRecovery "volume-recovery",
         VolumeRecoveryFailed "volume-recovery-failed",
+        // Replicated volumes
+        VolumeUndecided "volume-undecided",
+        VolumeInterrupted "volume-interrupted",
+        VolumeOneCopy "volume-one-copy",
+        VolumeNotReplicated "volume-not-replicated",
         // Snapshots
         NoBackupDestination "no-backup-destination",
         BackupCheckFailed "backup-check-failed",
