@@ -167,6 +167,7 @@ routes! {
     NODE_USAGE: NodeProxy "*" "/coracle/usage", Administrators;
     POD_USAGE: NodeProxy "*" "/coracle/usage/*/*", Administrators;
     NODE_LOCAL_PATH: NodeProxy "*" "/coracle/local-path/*", Provisioner;
+    NODE_REPLICAS: NodeProxy "*" "/coracle/replicas/*", Provisioner;
     NODE_UPGRADE: NodeProxy "*" "/coracle/upgrade", Upgrade;
     /// Only a server may name the uid of the namespace whose logs are read.
     NODE_DELETED_PODS: Link "GET" deleted_pods::PATH, Servers;
