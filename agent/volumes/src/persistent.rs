@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_apimachinery::selector::{self, Labels};
-use coracle_apimachinery::volume::HELD_BY;
 use coracle_common::pod::containers;
 use coracle_volume_types::{BACKUP_STATUS, DATA_SEEN};
 use k8s_openapi::api::core::v1::{
@@ -63,8 +62,8 @@ pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<(R
     let volume: PersistentVolume = reads.get(&PERSISTENT_VOLUMES.object("", &name)).await?;
     let mut spec = volume.spec.unwrap_or_default();
     let annotations = volume.metadata.annotations.unwrap_or_default();
-    if annotations.contains_key(HELD_BY) {
-        return Err(VolumeError::Invalid(format!("PV {name} is being restored or moved")));
+    if coracle_volume_types::conversion::is_held(&annotations) {
+        return Err(VolumeError::Invalid(format!("PV {name} is being restored, moved or converted")));
     }
     // It has had data, so an empty folder must not take its place, whatever k3s has written into the volume.
     let is_local_path = annotations.get(PROVISIONED_BY.0).is_some_and(|by| by == PROVISIONED_BY.1);

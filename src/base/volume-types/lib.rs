@@ -4,6 +4,7 @@
 //! So an interrupted operation leaves nothing behind, and a request for a lost workspace fails instead of using a part of it.
 #![forbid(unsafe_code)]
 
+pub mod conversion;
 pub mod deleted;
 pub mod replicated;
 

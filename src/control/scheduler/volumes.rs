@@ -25,7 +25,7 @@ pub fn obstacle(world: &ClusterSnapshot, pod: &PodInfo) -> Option<String> {
             return Some(format!("persistentvolumeclaim \"{}\" is being deleted", key.name()));
         }
         if claim.bound && world.volumes.get(&claim.volume).is_some_and(|volume| volume.is_held) {
-            return Some(format!("persistentvolumeclaim \"{}\" is being restored or moved", key.name()));
+            return Some(format!("persistentvolumeclaim \"{}\" is being restored, moved or converted", key.name()));
         }
         if !claim.bound && !waits(world, claim) {
             return Some("pod has unbound immediate PersistentVolumeClaims".to_owned());

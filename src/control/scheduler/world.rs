@@ -427,8 +427,7 @@ impl ClusterSnapshot {
             affinity: required
                 .map(|selector| selector.node_selector_terms.iter().map(|t| NodeTerm::new(t, 0)).collect()),
             claim,
-            is_held: (volume.metadata.annotations.as_ref())
-                .is_some_and(|all| all.contains_key(coracle_apimachinery::volume::HELD_BY)),
+            is_held: volume.metadata.annotations.as_ref().is_some_and(coracle_volume_types::conversion::is_held),
             driver: spec.and_then(|spec| Some(spec.csi.as_ref()?.driver.clone())),
             class: spec.and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default().into(),
             modes: spec.and_then(|spec| spec.access_modes.clone()).unwrap_or_default(),

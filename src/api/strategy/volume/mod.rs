@@ -9,6 +9,8 @@ pub mod source;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 use coracle_apimachinery::volume::HELD_BY;
+use coracle_volume_types::conversion::TWO;
+use coracle_volume_types::replicated::{COPIES, RECORD};
 use serde_json::{Value, json};
 
 use super::field::Field;
@@ -39,7 +41,11 @@ pub static VOLUME: Strategy = Strategy {
             new["status"]["lastPhaseTransitionTime"] = json!(context.now);
         }
     },
-    validate_create: |_, new| volume(&Field::new(&new["spec"], "spec"), false),
+    validate_create: |_, new| {
+        let mut errors = volume(&Field::new(&new["spec"], "spec"), false);
+        errors.extend(copies(new));
+        errors
+    },
     validate_update: |context, new, old| match context.subresource {
         "" => volume_update(new, old),
         _ => ErrorList::new(),
@@ -158,9 +164,16 @@ const NO_SOURCE: [&str; 9] = [
     "volumeMode",
 ];
 
+/// Readers of the annotation only check that it exists.
+fn copies(volume: &Value) -> Option<FieldError> {
+    let value = volume["metadata"]["annotations"][COPIES].as_str().filter(|value| *value != TWO)?;
+    Some(FieldError::not_supported(format!("metadata.annotations[{COPIES}]"), value, &[TWO]))
+}
+
 fn volume_update(new: &Value, old: &Value) -> ErrorList {
     let (is, was) = (&new["spec"], &old["spec"]);
     let mut errors = volume(&Field::new(is, "spec"), false);
+    errors.extend(copies(new));
     let source = |spec: &Value| {
         let mut source = spec.clone();
         if let Some(fields) = source.as_object_mut() {
@@ -173,9 +186,9 @@ fn volume_update(new: &Value, old: &Value) -> ErrorList {
     if before["csi"].is_object() && before["csi"]["controllerExpandSecretRef"].is_null() {
         now["csi"].as_object_mut().map(|csi| csi.remove("controllerExpandSecretRef"));
     }
-    // A move or restore switches a held local-path volume to its new folder in one write.
-    let is_held = old["metadata"]["annotations"][HELD_BY].is_string();
-    if now != before && !is_held {
+    // A move or restore switches a held local-path volume to its new folder in one write. So do a failover and a conversion.
+    let may_move = [HELD_BY, RECORD].iter().any(|key| old["metadata"]["annotations"][*key].is_string());
+    if now != before && !may_move {
         let changes = internal::diff("core.PersistentVolumeSource", &before, &now);
         let why = format!("spec.persistentvolumesource is immutable after creation\n{changes}");
         errors.push(FieldError::forbidden("spec.persistentvolumesource", why));
@@ -183,7 +196,7 @@ fn volume_update(new: &Value, old: &Value) -> ErrorList {
     if is["volumeMode"] != was["volumeMode"] {
         errors.push(FieldError::invalid("volumeMode", is["volumeMode"].clone(), IMMUTABLE));
     }
-    if !is_held && was["nodeAffinity"].is_object() && !same_affinity(&is["nodeAffinity"], &was["nodeAffinity"]) {
+    if !may_move && was["nodeAffinity"].is_object() && !same_affinity(&is["nodeAffinity"], &was["nodeAffinity"]) {
         let why = format!("{IMMUTABLE}, except for updating from beta label to GA");
         let error = FieldError::invalid("nodeAffinity", is["nodeAffinity"].clone(), why);
         errors.push(internal::shown_as("core.VolumeNodeAffinity", error));
