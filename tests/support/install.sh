@@ -32,6 +32,14 @@ install_packages() { # Debian packages
 	[ $status = 0 ] || fail "failed to install ${missing[*]}"
 }
 
+# Only guests load the module. The package would load it at each boot of this machine, so that is masked.
+install_drbd_utils() {
+	! is_installed drbd-utils || return 0
+	install_packages drbd-utils
+	mkdir -p /etc/modules-load.d
+	[ -e /etc/modules-load.d/drbd.conf ] || ln -s /dev/null /etc/modules-load.d/drbd.conf
+}
+
 version_at_least() { # version, minimum
 	[ -n "$1" ] && printf '%s\n' "$2" "$1" | sort -CV
 }
