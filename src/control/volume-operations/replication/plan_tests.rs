@@ -388,3 +388,13 @@ fn a_handover_and_a_growth_keep_both_copies() {
     assert_eq!((world.run(5), &*world.record.primary.node), (Health::Replicated, "b"));
     assert_eq!((world.record.bytes, world.file_system_bytes), (300, 300));
 }
+
+#[test]
+fn a_restored_record_does_not_thaw_a_primary_that_was_replaced() {
+    let (mut world, _) = World::after(&[Fault::AgentKilled(0), Fault::LinkCut]);
+    assert_eq!(world.record.primary.node, "b");
+    world.machines[0].has_no_agent = false;
+    world.inject(Fault::Restore);
+    world.inject(Fault::PowerCut(1));
+    assert_eq!((world.run(20), world.machines[0].is_frozen), (Health::Undecided, true));
+}
