@@ -3,10 +3,12 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
+//! | [`direct`] | why two nodes have no direct path |
 //! | [`paths`] | what a node reports about its path to another one |
 //! | [`probes`] | what a node reports about the probes of its network |
 //! | [`scope`] | which pairs of nodes need encryption |
 
+pub mod direct;
 pub mod paths;
 pub mod probes;
 pub mod scope;
