@@ -27,6 +27,7 @@
 //! | [`nodes`] | what is kept of Node objects |
 //! | [`overlay`] | routes to the pods of other nodes |
 //! | `perimeter` | who may send into the pod network |
+//! | [`replication`] | the address and the ports of replicated volumes |
 //! | [`detours`] | which nodes are reached at their overlay addresses instead of their own |
 //! | `reachability` | which of those nodes respond |
 //! | [`proxy`] | Services and EndpointSlices to nftables |
@@ -85,6 +86,7 @@ pub mod proxy;
 mod reachability;
 pub mod recall;
 mod repair;
+pub mod replication;
 mod routing;
 pub mod scrapers;
 pub mod sysctl;

@@ -32,6 +32,7 @@ use super::proxy::detoured::DetouredServices;
 use super::proxy::stranded::Fates;
 use super::reachability::{Losses, Silent};
 use super::repair::{self, Attached};
+use super::replication::Replication;
 use super::scrapers::Scrapers;
 use super::{NetworkError, dns, ingress, overlay, proxy, recall};
 
@@ -203,6 +204,12 @@ impl Network {
     /// The paths with fresh round trips, and with the servers that relay. This takes half a second.
     pub async fn measure_paths(&self) -> BTreeMap<String, PeerPath> {
         self.inner.config.paths.measure(&self.inner.config.relay).await
+    }
+
+    /// The address and the ports of replicated volumes.
+    pub fn replication(&self) -> Replication {
+        let overlay = self.inner.threads.overlay.as_ref().map(Mailbox::informer);
+        Replication { config: self.inner.config.clone(), ranges: self.pod_cidrs(), overlay }
     }
 
     /// Follows what decides the metrics ports.

@@ -74,6 +74,8 @@ pub(crate) fn start(config: &NetworkConfig, shutdown: CancellationToken) -> std:
         yields
     };
     yield_to_cni(&mut keeper);
+    let agent_dir = config.agent_dir.clone();
+    keeper.rules.follow_replication(&agent_dir);
     keeper.check(true);
     keeper.check_firewalld();
     // A reload is thousands of notifications, so firewalld is checked at the end of a transaction.
@@ -92,6 +94,8 @@ pub(crate) fn start(config: &NetworkConfig, shutdown: CancellationToken) -> std:
             return false;
         }
         let changed = yield_to_cni(&mut keeper) || changed;
+        // The perimeter's transaction for the first or last peer wakes this thread.
+        let changed = keeper.rules.follow_replication(&agent_dir) || changed;
         if changed || keeper.checked.elapsed() >= POLL_INTERVAL {
             keeper.check(changed);
         }

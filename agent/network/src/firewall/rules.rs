@@ -1,5 +1,7 @@
 //! Which accept rules a chain of the host needs, in terms that both kinds of iptables have.
 
+use std::path::Path;
+
 use ipnet::IpNet;
 
 use crate::NetworkConfig;
@@ -8,6 +10,7 @@ use crate::nft::Family;
 use crate::nft::foreign::Extension;
 use crate::overlay::probe::CLOSED_PORT;
 use crate::proxy::tables::MASQUERADE_MARK;
+use crate::replication::{self, PORTS};
 
 /// Bits of `--ctstate` (`linux/netfilter/xt_conntrack.h`).
 const ESTABLISHED_OR_RELATED: u16 = 0b110;
@@ -49,16 +52,21 @@ pub enum Match {
     Mark(u32),
     /// The UDP destination port.
     UdpPort(u16),
+    /// The TCP destination port is between these two.
+    TcpPorts(u16, u16),
 }
 
 impl Match {
-    /// As the kernel takes it: `xt_conntrack_mtinfo3`, `xt_mark_mtinfo1` and `xt_udp`, padded to eight bytes.
+    /// As the kernel takes it: `xt_conntrack_mtinfo3`, `xt_mark_mtinfo1`, `xt_udp` and `xt_tcp`, padded to eight bytes.
     pub fn extension(self) -> Extension {
         let (name, revision, size, fields): (_, _, _, &[(usize, &[u8])]) = match self {
             Match::State(states) => ("conntrack", 3, 168, &[(146, &1_u16.to_ne_bytes()), (150, &states.to_ne_bytes())]),
             Match::Mark(bit) => ("mark", 1, 16, &[(0, &bit.to_ne_bytes()), (4, &bit.to_ne_bytes())]),
             Match::UdpPort(port) => {
                 ("udp", 0, 16, &[(2, &[0xff; 2]), (4, &port.to_ne_bytes()), (6, &port.to_ne_bytes())])
+            }
+            Match::TcpPorts(first, last) => {
+                ("tcp", 0, 16, &[(2, &[0xff; 2]), (4, &first.to_ne_bytes()), (6, &last.to_ne_bytes())])
             }
         };
         let mut data = vec![0; size];
@@ -102,6 +110,8 @@ pub struct Rules {
     routes_directly: bool,
     /// The ranges are those of a guest, which only opens connections through the host.
     is_guest: bool,
+    /// The node has peers for replicated volumes. The perimeter decides who reaches their ports.
+    replicates: bool,
 }
 
 impl Rules {
@@ -122,7 +132,14 @@ impl Rules {
             has_overlay: false,
             routes_directly: false,
             is_guest: false,
+            replicates: false,
         }
+    }
+
+    /// Notes whether the node has peers for replicated volumes, and returns whether that has changed.
+    pub fn follow_replication(&mut self, agent_dir: &Path) -> bool {
+        let replicates = replication::is_active(agent_dir);
+        std::mem::replace(&mut self.replicates, replicates) != replicates
     }
 
     /// The comment in an encoded rule, if the rule is the instance's. Versions of iptables and nft put it in different places, all
@@ -173,6 +190,14 @@ impl Rules {
             let (udp, matches) = (libc::IPPROTO_UDP as u8, vec![Match::UdpPort(CLOSED_PORT)]);
             rules.push(("overlay probe", Rule { protocol: Some(icmp as u8), ..probe.clone() }));
             rules.push(("overlay probe", Rule { protocol: Some(udp), matches, ..probe }));
+        }
+        if chain == Chain::Input && self.replicates {
+            let (protocol, matches) =
+                (Some(libc::IPPROTO_TCP as u8), vec![Match::TcpPorts(*PORTS.start(), *PORTS.end())]);
+            rules.push((
+                "replicated volumes",
+                Rule { source: Some(pods), destination: Some(pods), protocol, matches, ..any() },
+            ));
         }
         rules
     }

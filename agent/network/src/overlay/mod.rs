@@ -50,6 +50,7 @@ use super::netlink::{NetlinkError, Socket};
 use super::network::{Parts, on_thread};
 use super::nodes::Node;
 use super::perimeter::Perimeter;
+use super::replication::{Peers, Reply};
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
@@ -87,6 +88,8 @@ pub(crate) enum Input {
     RulesChanged,
     /// These cluster IPs lie outside the configured ranges.
     AddedServiceIps(BTreeSet<IpAddr>),
+    /// The copies of replicated volumes have these peers now.
+    Replication(Option<Peers>, Reply),
     /// These ranges are proven to be reachable directly through these machines.
     Direct(BTreeSet<(IpNet, IpAddr)>),
     /// The cluster's settings for the relay and for encryption.
@@ -349,6 +352,10 @@ impl Worker {
                 self.dirty = true;
             }
             Input::AddedServiceIps(ips) => (self.perimeter.added_service_ips, self.dirty) = (ips, true),
+            Input::Replication(peers, reply) => {
+                self.perimeter.admit(peers, reply);
+                self.dirty = true;
+            }
             Input::Direct(proven) => (self.own.direct, self.dirty) = (proven, true),
             Input::Policy(policy) => {
                 self.dirty |= self.own.policy != policy;

@@ -3,18 +3,23 @@
 //! The packets of pods and tunnels leave `prerouting` within its first two rules, and only the first packet of a connection is
 //! looked up by its destination. The other two base chains test for the tunnel's port first.
 
+use std::net::IpAddr;
+
 use coracle_apimachinery::address::PRIVATE_RANGES;
 use coracle_common::overlay::OverlayBackend;
 use ipnet::IpNet;
 
 use super::admission::{Admission, Machine, Uplink};
 use crate::netlink::route::octets;
-use crate::nft::expr::{Address, Expr, STATE_ESTABLISHED, STATE_RELATED};
+use crate::nft::expr::{Address, Expr, STATE_ESTABLISHED, STATE_NEW, STATE_RELATED};
 use crate::nft::{ElementData, Family, Hook, KeyType, SetData, SetSpec};
 use crate::overlay::plan::PORT;
 use crate::policy::ranges::Ranges;
 use crate::policy::ruleset::{ANY, Chain, Ruleset, Set, Statement, link_key, of_family, set_name};
-use crate::proxy::tables::{NF_FORWARD, NF_INPUT, NF_PREROUTING, from_pod, state, within};
+use crate::proxy::tables::{
+    NF_FORWARD, NF_INPUT, NF_OUTPUT, NF_PREROUTING, address_registers, from_pod, state, within,
+};
+use crate::replication::{PORTS, Peers};
 use crate::{NetworkConfig, names};
 
 /// After connection tracking, and before destination NAT, so that node ports and external addresses are not taken for pods.
@@ -30,16 +35,29 @@ const ENTERING: &str = "entering";
 const TUNNEL: &str = "tunnel";
 /// The chain that drops what a public link has delivered, unless it comes from a private network behind that link or by IPsec.
 const PUBLIC_LINK: &str = "public-link";
+/// The chain for packets to this node's ports for replication.
+const FROM_REPLICA: &str = "from-replica";
+/// The chain for packets to a peer that only tunnels may carry.
+const TO_REPLICA: &str = "to-replica";
 
 /// The whole table.
-pub fn ruleset(config: &NetworkConfig, machine: &Machine, admission: &Admission, has_cni: bool) -> Ruleset {
+pub fn ruleset(
+    config: &NetworkConfig,
+    machine: &Machine,
+    admission: &Admission,
+    has_cni: bool,
+    replication: Option<&Peers>,
+) -> Ruleset {
     let mut table = Table { ruleset: Ruleset::default(), machine, admission };
     table.connections(config, has_cni);
     if !admission.vnis.is_empty() {
         table.tunnels(config);
     }
-    if let Some(mtu) = machine.wireguard_mtu.filter(|_| config.backend == OverlayBackend::Vxlan) {
-        table.segments(&names::wireguard_link(&config.instance_id), mtu);
+    if let Some(rules) = table.segment_limits(config) {
+        table.chain("wireguard-segments", Some(NF_FORWARD), rules.into());
+    }
+    if let Some(peers) = replication {
+        table.replication(config, peers);
     }
     let mut rules =
         table.ranges("behind-routers", Address::Source, &machine.behind_routers, &admission.protected, &Expr::Return);
@@ -129,14 +147,81 @@ impl Table<'_> {
     }
 
     /// Pods keep the MTU of VXLAN, whose largest packets need IP fragments in WireGuard. Smaller segments spare TCP those.
-    fn segments(&mut self, link: &str, mtu: u32) {
+    fn segment_limits(&self, config: &NetworkConfig) -> Option<[Statement; 2]> {
+        let mtu = self.machine.wireguard_mtu.filter(|_| config.backend == OverlayBackend::Vxlan)?;
+        let link = names::wireguard_link(&config.instance_id);
         let extra = OverlayBackend::WireguardNative.overhead(false) - OverlayBackend::Vxlan.overhead(false);
         let size = u16::try_from(mtu.saturating_sub(extra + TCP_V6_HEADERS)).unwrap_or(u16::MAX);
         let is_tcp = [Expr::L4Proto(0), Expr::Equal(0, vec![libc::IPPROTO_TCP as u8])];
-        let rules = [Expr::InName(0), Expr::OutName(0)].map(|name| {
-            (ANY, [&[name, Expr::Equal(0, link_key(link))], &is_tcp[..], &[Expr::LimitMss(size)]].concat())
-        });
-        self.chain("wireguard-segments", Some(NF_FORWARD), rules.into());
+        Some([Expr::InName(0), Expr::OutName(0)].map(|name| {
+            (ANY, [&[name, Expr::Equal(0, link_key(&link))], &is_tcp[..], &[Expr::LimitMss(size)]].concat())
+        }))
+    }
+
+    /// Keeps the ports of replicated volumes to their peers, and their traffic on the path of pods.
+    fn replication(&mut self, config: &NetworkConfig, peers: &Peers) {
+        let (family, admission) = (Family::of(peers.own), self.admission);
+        let rule = |parts: &[&[Expr]]| of_family(family, parts.concat());
+        let is_routed = |peer: IpAddr| admission.routed.iter().any(|range| range.contains(&peer));
+        let is_tcp = [Expr::L4Proto(0), Expr::Equal(0, vec![libc::IPPROTO_TCP as u8])];
+        let range = Ranges::new(vec![(u128::from(*PORTS.start()), u128::from(*PORTS.end()))]);
+        let ports = range.elements(size_of::<u16>());
+        let ports = self.set("replication-ports".into(), ANY, &[KeyType::Port], SetData::Intervals, ports);
+        let to_ports = [&is_tcp[..], &[Expr::DestinationPort(0), ports]].concat();
+        let to_own = [Expr::Address(Address::Destination, 0), Expr::Equal(0, octets(peers.own))];
+        let inside = self.links("inside-links", names::inside_links(&config.instance_id).iter());
+
+        // A translation that changes nothing keeps the later ones away: host ports, node ports and the far end of detours.
+        let unchanged = [Expr::Immediate(0, octets(peers.own)), Expr::DnatAddress(0)];
+        let from_peer = self.replica_ports("replica-ports", peers, |_| true);
+        let hook = Some(Hook { kind: "nat", number: NF_PREROUTING, priority: PRIORITY });
+        let rules = vec![rule(&[&to_own, &is_tcp, &from_peer, &unchanged])];
+        self.ruleset.chains.insert("replication-nat".into(), Chain { hook, rules });
+
+        let from_routed_peer = self.replica_ports("routed-replica-ports", peers, is_routed);
+        let rules = vec![
+            (ANY, [state(STATE_ESTABLISHED | STATE_RELATED), vec![Expr::Accept]].concat()),
+            (ANY, [from_pod(true), vec![Expr::Drop]].concat()),
+            (ANY, vec![Expr::WasDnat, Expr::Drop]),
+            rule(&[&inside, &is_tcp, &from_peer, &[Expr::Accept]]),
+            rule(&[&is_tcp, &from_routed_peer, &[Expr::Accept]]),
+            (ANY, vec![Expr::Drop]),
+        ];
+        self.chain(FROM_REPLICA, None, rules);
+        let arriving = rule(&[&to_own, &to_ports, &[Expr::Goto(FROM_REPLICA.into())]]);
+        self.chain("replication-input", Some(NF_INPUT), vec![arriving]);
+
+        // The clients of Services would get this node's address, which the peer trusts.
+        let opening = [self.replicas("replicas", peers, |_| true), to_ports, state(STATE_NEW)].concat();
+        self.chain("replication-forward", Some(NF_FORWARD), vec![rule(&[&opening, &[Expr::Drop]])]);
+        let mut leaving = vec![rule(&[&opening, &[Expr::WasDnat, Expr::Drop]])];
+        leaving.extend(self.segment_limits(config).map(|[_, outgoing]| outgoing));
+        // Without the route to the peer's range, the default route would take these packets in clear.
+        let to_tunnelled = self.replicas("tunnelled-replicas", peers, |peer| !is_routed(peer));
+        leaving.push(rule(&[&to_tunnelled, &is_tcp, &[Expr::Goto(TO_REPLICA.into())]]));
+        self.chain("replication-output", Some(NF_OUTPUT), leaving);
+        let by_tunnel = vec![Expr::OutName(0), Expr::InSet(0, "inside-links".into()), Expr::Accept];
+        self.chain(TO_REPLICA, None, vec![(ANY, by_tunnel), (ANY, vec![Expr::Drop])]);
+    }
+
+    /// Matches what some peers send to their ports on this node.
+    fn replica_ports(&mut self, stem: &str, peers: &Peers, is_wanted: impl Fn(IpAddr) -> bool) -> Vec<Expr> {
+        let family = Family::of(peers.own);
+        let wanted = peers.admitted.iter().filter(|(_, peer)| is_wanted(*peer));
+        let keys = wanted.map(|(port, peer)| [octets(*peer), port.to_be_bytes().to_vec(), vec![0; 2]].concat());
+        let elements = keys.map(|key| (key, ElementData::None));
+        let test =
+            self.set(set_name(stem, family), family, &[KeyType::Address, KeyType::Port], SetData::None, elements);
+        vec![Expr::Address(Address::Source, 0), Expr::DestinationPort(address_registers(family)), test]
+    }
+
+    /// Matches what goes to some peers.
+    fn replicas(&mut self, stem: &str, peers: &Peers, is_wanted: impl Fn(IpAddr) -> bool) -> Vec<Expr> {
+        let family = Family::of(peers.own);
+        let wanted = peers.admitted.iter().filter(|(_, peer)| is_wanted(*peer));
+        let elements = wanted.map(|(_, peer)| (octets(*peer), ElementData::None));
+        let test = self.set(set_name(stem, family), family, &[KeyType::Address], SetData::None, elements);
+        vec![Expr::Address(Address::Destination, 0), test]
     }
 
     /// No member sends on a public link that lacks the node's address, so the address of one is forged there.

@@ -10,6 +10,7 @@
 //! | `cluster` | stories of several nodes |
 //! | `pod_routes` | pods that read and change their routes |
 //! | `perimeter` | machines that are no members |
+//! | `replication` | the ports of replicated volumes |
 //! | `external` | routes and node ports at the external addresses of nodes |
 //! | `direct` | direct routes beside VXLAN |
 //! | `fast_path` | busy connections that skip netfilter |
@@ -44,6 +45,7 @@ mod pod_routes;
 mod policy;
 mod policy_cluster;
 mod relayed;
+mod replication;
 mod saved_ruleset;
 mod services;
 mod space;
