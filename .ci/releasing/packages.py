@@ -88,6 +88,8 @@ def package(release: Release, build: Build, kind: str, licences: dict[str, bytes
         "license": "Apache-2.0",
         "mtime": release.timestamp,
         "depends": ["ca-certificates"],
+        # Replicated volumes need them. apt would install a recommendation, and drbd-utils then loads its module at every boot.
+        "suggests": ["drbd-utils", "e2fsprogs"],
         "contents": contents,
         "scripts": {hook: script(hook, calls) for hook, calls in HOOKS[kind].items()},
         "deb": {"compression": "gzip" if release.fast else "xz"},
