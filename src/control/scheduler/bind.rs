@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PODS};
+use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, PatchKind, Resource, Subscription};
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use coracle_volume_types::conversion::is_held;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::Notify;
@@ -121,6 +122,10 @@ async fn bind_volumes(api: &Api, node: &str, waiting: &[Key]) -> Result<(), Bind
         for key in waiting {
             let claim = claims.get::<PersistentVolumeClaim>(key)?;
             bound &= is_bound(claim.as_ref(), key, node).map_err(BindError::Volumes)?;
+            // A new replicated volume has yet to get its copies, and that stops the pods which have a node.
+            if claim.is_some_and(|claim| has_held_volume(api, &claim)) {
+                return Err(BindError::Volumes(format!("the volume of claim {key} is being prepared")));
+            }
         }
         if bound {
             return Ok(());
@@ -129,6 +134,13 @@ async fn bind_volumes(api: &Api, node: &str, waiting: &[Key]) -> Result<(), Bind
             return Err(BindError::Volumes("context deadline exceeded".to_owned()));
         }
     }
+}
+
+fn has_held_volume(api: &Api, claim: &PersistentVolumeClaim) -> bool {
+    let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
+    let volume = name.and_then(|name| api.informers().of(&PERSISTENT_VOLUMES).get(&Key::new("", name)));
+    let annotations = volume.and_then(|volume| volume.decode::<PersistentVolume>().ok()?.metadata.annotations);
+    annotations.as_ref().is_some_and(is_held)
 }
 
 /// Whether a claim has its volume; an error when it will not get one on this node.

@@ -8,10 +8,10 @@ use coracle_apimachinery::client::resource::{
 };
 use coracle_apimachinery::client::{Object, Resource};
 use coracle_apimachinery::intern::Interned;
-use k8s_openapi::api::core::v1::{Pod, Taint};
+use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod, Taint};
 
 use super::decide::{Decision, Nominations, decide};
-use super::pod_info::{PodInfo, Rules};
+use super::pod_info::{NodeTerm, PodInfo, Rules};
 use super::volumes;
 use super::world::ClusterSnapshot;
 
@@ -78,6 +78,15 @@ impl Rehearsal {
             _ => {}
         }
         Ok(())
+    }
+
+    /// Lets a further node reach a volume that is restricted to some.
+    pub fn add_volume_node(&mut self, volume: &str, node: &str) {
+        let values = Some(vec![node.to_owned()]);
+        let name = NodeSelectorRequirement { key: "metadata.name".to_owned(), operator: "In".to_owned(), values };
+        if let Some(terms) = self.0.volumes.get_mut(volume).and_then(|volume| volume.affinity.as_mut()) {
+            terms.push(NodeTerm::new(&NodeSelectorTerm { match_expressions: None, match_fields: Some(vec![name]) }, 0));
+        }
     }
 
     /// The cluster, for other questions than that of a dead node.

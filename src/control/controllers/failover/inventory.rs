@@ -9,6 +9,8 @@ use coracle_apimachinery::client::resource::{
 use coracle_apimachinery::client::{Informer, Key, Object, Resource};
 use coracle_apimachinery::volume::{claim_names, unique_name};
 use coracle_scheduler::rehearsal::{self, Rehearsal};
+use coracle_volume_types::conversion;
+use coracle_volume_types::replicated::{RECORD, Standing};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec, Pod};
 
 use super::summary::Summary;
@@ -72,12 +74,22 @@ impl Inventory {
         self.get(resource, &Key::new(object.key.namespace(), &owner.name)).filter(|found| *found.uid == owner.uid)
     }
 
-    pub(super) fn csi_volumes(&self, pod: &Pod) -> Vec<CsiVolume> {
+    /// The PersistentVolume of one of the pod's claims.
+    fn volume(&self, pod: &Pod, claim: &str) -> Option<&Arc<Object>> {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let claim = self.get(&PERSISTENT_VOLUME_CLAIMS, &Key::new(namespace, claim))?;
+        let name = Summary::of(&PERSISTENT_VOLUME_CLAIMS, claim).ok()?.volume_name?;
+        self.get(&PERSISTENT_VOLUMES, &Key::new("", &name))
+    }
+
+    /// Whether a volume of the pod would fail over to its second copy.
+    pub(super) fn has_standby(&self, pod: &Pod) -> bool {
+        claim_names(pod).any(|claim| self.volume(pod, &claim).is_some_and(|volume| standby_node(volume).is_some()))
+    }
+
+    pub(super) fn csi_volumes(&self, pod: &Pod) -> Vec<CsiVolume> {
         let volume = |claim: String| {
-            let claim = self.get(&PERSISTENT_VOLUME_CLAIMS, &Key::new(namespace, &claim))?;
-            let name = Summary::of(&PERSISTENT_VOLUME_CLAIMS, claim).ok()?.volume_name?;
-            let volume = self.get(&PERSISTENT_VOLUMES, &Key::new("", &name))?;
+            let volume = self.volume(pod, &claim)?;
             let volume: PersistentVolume = isolation::decode(&PERSISTENT_VOLUMES, volume).ok()?;
             let PersistentVolumeSpec { csi, access_modes, .. } = volume.spec?;
             let is_exclusive = !access_modes.iter().flatten().any(|mode| mode.ends_with("Many"));
@@ -93,6 +105,15 @@ impl Inventory {
         }
         rehearsal
     }
+}
+
+/// The node of a replicated volume's second copy, if that is current.
+pub(super) fn standby_node(volume: &Object) -> Option<String> {
+    if !volume.mentions(RECORD) {
+        return None;
+    }
+    let record = conversion::record(&volume.decode::<PersistentVolume>().ok()?.metadata.annotations?)?;
+    (record.standing == Standing::Both).then_some(record.secondary?.node)
 }
 
 /// Reports an object that cannot be decoded. As in the scheduler, such a node takes no pod, and such a claim keeps its pod.

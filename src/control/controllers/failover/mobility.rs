@@ -20,6 +20,8 @@ use crate::workload::scaled;
 pub(super) enum Mobility {
     /// So long after its node's last renewal.
     Fenced(Duration),
+    /// With the failover of its replicated volume, which deletes it.
+    Replicated,
     /// After `--failover-after`, or else when its toleration ends.
     Stateless(Duration),
     /// When its toleration ends; with the reason why not sooner.
@@ -51,6 +53,7 @@ fn decide(
     match object.controller().map(|owner| owner.kind.as_str()) {
         None | Some("DaemonSet" | "Node") => return Ok(Mobility::Immobile("no controller replaces it")),
         _ if requests_fence(object)? => return Ok(Mobility::Immobile("it requests a fence, and has none")),
+        _ if follows_volume(inventory, object)? => return Ok(Mobility::Replicated),
         Some("StatefulSet") => return Ok(Mobility::Immobile("a StatefulSet's pod moves only behind a fence")),
         Some(_) => {}
     }
@@ -77,8 +80,20 @@ fn decide(
     Ok(Mobility::Tolerating(tolerated, reason))
 }
 
-/// Also with a mistyped value, which gets no fence but shows that two instances must not overlap.
-pub(crate) fn requests_fence(pod: &Object) -> Result<bool, serde_json::Error> {
+/// An exclusive CSI volume stays attached to the dead node.
+fn follows_volume(inventory: &Inventory, object: &Object) -> Result<bool, serde_json::Error> {
+    if !object.mentions("claimName") {
+        return Ok(false);
+    }
+    let pod: Pod = isolation::decode(&PODS, object)?;
+    Ok(inventory.has_standby(&pod) && !inventory.csi_volumes(&pod).iter().any(|volume| volume.is_exclusive))
+}
+
+/// Whether a pod requests a fence, also with a mistyped value, which gets none but shows that two instances must not overlap.
+///
+/// # Errors
+/// The pod cannot be decoded.
+pub fn requests_fence(pod: &Object) -> Result<bool, serde_json::Error> {
     let annotations =
         if pod.mentions(FENCE) { isolation::decode::<Pod>(&PODS, pod)?.metadata.annotations } else { None };
     Ok(annotations.is_some_and(|all| all.get(FENCE).is_some_and(|value| value != "false")))

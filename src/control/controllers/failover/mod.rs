@@ -58,7 +58,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use self::inventory::Inventory;
 use self::machines::Machines;
 use self::mobility::Mobility;
-pub(crate) use self::mobility::requests_fence;
+pub use self::mobility::requests_fence;
 pub(crate) use self::replicas::Replicas;
 pub use self::vantage::OwnServer;
 pub(crate) use self::vantage::{Standing, Vantage};

@@ -2,6 +2,7 @@ use coracle_apimachinery::client::object::parse;
 use coracle_apimachinery::client::resource::{DEPLOYMENTS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, REPLICA_SETS};
 use coracle_apimachinery::client::{Informers, Resource, testing};
 use coracle_interruptions::{Store, watch_client};
+use coracle_volume_types::replicated::{COPIES, RECORD};
 use serde_json::{Value, json};
 
 use super::outage::{Delays, Forecast, Outage};
@@ -65,6 +66,15 @@ fn recovery(strategy: Value, extra: Value, loses_majority: bool) -> (Option<u64>
     status["conditions"] = json!([{"type": "Ready", "status": "True"}]);
     add(&mut inventory, &PODS, "web-1", json!({"metadata": owned_by("ReplicaSet"), "spec": spec, "status": status}));
     let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n0"]}]});
+    for standing in ["both", "joining"] {
+        let record = json!({"serial": 1, "incarnation": 1, "standing": standing, "bytes": 1,
+            "primary": {"node": "n0", "id": "a"}, "secondary": {"node": "n1", "id": "b"}});
+        let metadata = json!({"annotations": {coracle_volume_types::replicated::RECORD: record.to_string()}});
+        let spec = json!({"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
+        add(&mut inventory, &PERSISTENT_VOLUMES, standing, json!({"metadata": metadata, "spec": spec}));
+        let claim = json!({"spec": {"volumeName": standing}, "status": {"phase": "Bound"}});
+        add(&mut inventory, &PERSISTENT_VOLUME_CLAIMS, standing, claim);
+    }
     for (name, spec) in [
         ("local", json!({"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}})),
         ("disk", json!({"csi": {"driver": "d", "volumeHandle": "h"}, "accessModes": ["ReadWriteOnce"]})),
@@ -78,10 +88,31 @@ fn recovery(strategy: Value, extra: Value, loses_majority: bool) -> (Option<u64>
             json!({"spec": {"volumeName": name}, "status": {"phase": "Bound"}}),
         );
     }
+    for standing in ["both", "alone"] {
+        let [primary, secondary] = ["n0", "n1"].map(|node| json!({"node": node, "id": node}));
+        let record = json!({"serial": 1, "incarnation": 1, "primary": primary, "secondary": secondary, "standing": standing, "bytes": 1});
+        let metadata = json!({"annotations": {COPIES: "2", RECORD: record.to_string()}});
+        let spec = json!({"claimRef": {"namespace": "n", "name": standing}, "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
+        add(&mut inventory, &PERSISTENT_VOLUMES, standing, json!({"metadata": metadata, "spec": spec}));
+        let claim = json!({"spec": {"volumeName": standing}, "status": {"phase": "Bound"}});
+        add(&mut inventory, &PERSISTENT_VOLUME_CLAIMS, standing, claim);
+    }
     let outage = outage_of_n0(&inventory, loses_majority);
     let [only] = &outage.workloads[..] else { panic!("{outage:?}") };
     assert_eq!((&*only.kind, &*only.name, only.lost, only.remaining), ("Deployment", "web", 1, 0));
     (only.replaced_after_seconds, only.reason.clone())
+}
+
+#[test]
+fn a_pod_follows_a_replicated_volume_whose_second_copy_is_current() {
+    let seconds = |claims: &[&str], loses_majority| {
+        let volumes = claims.iter().map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+        recovery(json!({"type": "Recreate"}), json!({"volumes": Vec::from_iter(volumes)}), loses_majority).0
+    };
+    assert_eq!(seconds(&["both"], false), Some(20));
+    assert_eq!(seconds(&["both"], true), None);
+    assert_eq!(seconds(&["joining"], false), None);
+    assert_eq!(seconds(&["both", "local"], false), None);
 }
 
 #[test]
@@ -123,6 +154,8 @@ fn only_pods_without_state_of_a_workload_that_may_surge_leave_early() {
         (json!({"nodeName": "n0"}), None, "nodeName"),
         (claim("share"), Some(315), "a claim"),
         (claim("disk"), None, "behind a fence"),
+        (claim("both"), Some(15), "replicated volume"),
+        (claim("alone"), None, "pinned"),
         (claim("local"), None, "claim local is pinned"),
         (large, None, "1 Insufficient cpu"),
     ] {

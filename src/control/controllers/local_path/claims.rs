@@ -7,6 +7,7 @@ use coracle_apimachinery::client::{Key, PatchKind};
 use coracle_apimachinery::quantity;
 use coracle_apimachinery::volume::backup_source;
 use coracle_controller_runtime::{EventType, Next, ReconcileError};
+use coracle_volume_types::replicated::COPIES;
 use http::Method;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -15,6 +16,7 @@ use serde_json::json;
 
 use super::clone::Source;
 use super::config::{Config, entry};
+use super::copies::{UNUSED, is_replicated, unapproved_node};
 use super::placement::{Site, config_data};
 use super::volume::{refusal, requested_size, volume_for, volume_name};
 use super::withheld::is_withheld;
@@ -96,6 +98,10 @@ impl Provisioner {
             warnings.drain(..).for_each(|(reason, message)| report(EventType::Warning, reason, message))
         };
         let config = Config::parse(&data, class_of(&claim)).inspect_err(|error| failed(&error.to_string()))?;
+        if let Err(error) = is_replicated(&class, config.is_shared()) {
+            failed(&error.to_string());
+            return Ok(Next::After(CONFIG_INTERVAL));
+        }
         let any = config.is_shared().then(|| self.ready_node("")).transpose()?;
         let source = match self.source_of(&claim) {
             Ok(source) => source,
@@ -121,6 +127,10 @@ impl Provisioner {
             failed(&why);
             return Ok(Next::After(CONFIG_INTERVAL));
         }
+        // The replication controller reports why, and its approval comes as a change of the claim.
+        if unapproved_node(&claim, &class).is_some() {
+            return Ok(Next::Done);
+        }
         if script::SETUP.is_custom(&data) {
             let message = "the setup script of local-path-config is not run: the directory gets mode 0777";
             warnings.push(("SetupIgnored", message.to_owned()));
@@ -145,8 +155,9 @@ impl Provisioner {
                         format!("The pods of the dataSource were paused for {pause} ms"),
                     );
                 }
+                let is_enforced = limited || is_replicated(&class, false) == Ok(true);
                 let note =
-                    if limited { "" } else { " (its size is not enforced: the file system has no project quotas)" };
+                    if is_enforced { "" } else { " (its size is not enforced: the file system has no project quotas)" };
                 let message = format!("Successfully provisioned volume {}{note}", volume_name(&claim));
                 report(EventType::Normal, "ProvisioningSucceeded", message);
                 Ok(Next::Done)
@@ -212,7 +223,10 @@ impl Provisioner {
         };
         let (base, folder) = (place.base.clone(), place.folder.clone());
         let site = Site { node: name.to_owned(), base, folder, is_shared: config.is_shared() };
-        let volume = site.volume(claim, class, &node, &made.path, None)?;
+        let mut volume = site.volume(claim, class, &node, &made.path, None)?;
+        if volume["metadata"]["annotations"][COPIES].is_string() {
+            volume["metadata"]["annotations"][UNUSED] = "true".into();
+        }
         let _guard = self.creation.lock().await;
         check_free()?;
         match self.api.create(&PERSISTENT_VOLUMES, "", &volume).await {

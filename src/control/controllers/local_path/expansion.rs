@@ -7,16 +7,20 @@ use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTEN
 use coracle_apimachinery::client::{Key, Object, PatchKind};
 use coracle_apimachinery::{conditions, quantity};
 use coracle_controller_runtime::{EventType, Next, ReconcileError};
+use coracle_volume_types::replicated::RECORD;
 use http::{Method, StatusCode};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::{Value, json};
 
+use super::config::entry;
 use super::volume::{is_ours, requested_size};
 use super::{Provisioner, cause};
 
 /// When an infeasible expansion is tried again, because its disk may have got room.
 const INFEASIBLE_INTERVAL: Duration = Duration::from_secs(300);
+/// How often the cache is checked for the new size of a replicated volume.
+const GROWTH_INTERVAL: Duration = Duration::from_secs(2);
 const INFEASIBLE: &str = "ControllerResizeInfeasible";
 const ERROR_CONDITION: &str = "ControllerResizeError";
 
@@ -43,6 +47,10 @@ impl Provisioner {
             self.events.record(&PERSISTENT_VOLUME_CLAIMS, object, kind, reason, message);
         };
         if smaller(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref())) {
+            // The replication controller grows the copies, and then the capacity.
+            if entry(&volume.metadata.annotations, RECORD).is_some() {
+                return Ok(Next::After(GROWTH_INTERVAL));
+            }
             let (node, place) = self.locate(&volume)?;
             let target = place.target(&format!("bytes={}&expand=true", quantity::value(wanted)));
             if let Err(error) = self.request(Method::POST, &node, &target).await {
@@ -74,7 +82,7 @@ impl Provisioner {
 
 /// The patch that marks a size as infeasible. It is written once for each size: the free space in the message changes with
 /// every write, which would cause the next.
-fn infeasible(mut claim: Value, size: &Quantity, message: &str) -> Option<Value> {
+pub fn infeasible(mut claim: Value, size: &Quantity, message: &str) -> Option<Value> {
     let status = &claim["status"];
     if status["allocatedResourceStatuses"]["storage"] == INFEASIBLE && status["allocatedResources"]["storage"] == size.0
     {

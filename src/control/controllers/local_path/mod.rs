@@ -22,11 +22,13 @@
 //! | `volume` | the PersistentVolume of a claim |
 //! | `config`, `script` | `local-path-config` and the parameters of classes |
 //! | `placement` | where a volume lies, also for restores and moves |
+//! | [`copies`] | claims and volumes that are replicated |
 //! | `overlap` | volumes that share a folder |
 
 mod claims;
 mod clone;
 mod config;
+pub mod copies;
 mod expansion;
 mod keeping;
 mod overlap;
@@ -56,6 +58,7 @@ use serde_json::Value;
 
 pub(crate) use self::clone::{awaited_source, predates};
 use self::config::{ConfigError, Place};
+pub use self::expansion::infeasible;
 pub use self::keeping::carried;
 use self::overlap::Overlap;
 pub use self::placement::{Site, adoption, relocation};

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use coracle_volume_types::conversion::is_in_copies;
 use k8s_openapi::api::core::v1::PersistentVolume;
 
 use super::config::{Place, entry};
@@ -21,6 +22,9 @@ impl Overlap {
     pub fn of(volume: &PersistentVolume, node: &str, place: &Place) -> Option<Self> {
         let (spec, annotations) = (volume.spec.as_ref().filter(|_| is_ours(volume))?, &volume.metadata.annotations);
         if spec.node_affinity.is_some() && entry(annotations, NODE).is_some_and(|on| on != node) {
+            return None;
+        }
+        if annotations.as_ref().is_some_and(is_in_copies) {
             return None;
         }
         let path = spec.local.as_ref().map(|local| &local.path).or(spec.host_path.as_ref().map(|host| &host.path))?;

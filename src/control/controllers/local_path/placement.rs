@@ -6,11 +6,14 @@ use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::CONFIG_MAPS;
 use coracle_apimachinery::client::{Api, Key};
 use coracle_controller_runtime::ReconcileError;
+use coracle_volume_types::conversion::TWO;
+use coracle_volume_types::replicated::COPIES;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 
 use super::config::{Config, Place, entry};
+use super::copies::{UNUSED, is_replicated, retirement};
 use super::volume::{self, HOSTNAME, check_path, is_ours, is_shared, refusal, volume_for};
 use super::{BASE, FOLDER, NODE};
 use crate::binding::class_of;
@@ -86,6 +89,9 @@ impl Site {
             made["metadata"]["annotations"][BASE] = self.base.as_str().into();
             made["metadata"]["annotations"][FOLDER] = self.folder.as_str().into();
         }
+        if is_replicated(class, self.is_shared) == Ok(true) {
+            made["metadata"]["annotations"][COPIES] = TWO.into();
+        }
         if self.is_shared
             && let Some(spec) = made["spec"].as_object_mut()
         {
@@ -98,18 +104,27 @@ impl Site {
 }
 
 /// The merge patch that gives a volume the node and the folder of `wanted`, a result of [`Site::volume`].
+///
+/// It retires the copies of a replicated volume, so it must be sent with the `resourceVersion` of `volume`. The folder is imported
+/// again when the hold ends.
 pub fn relocation(volume: &PersistentVolume, wanted: &Value) -> Value {
     let (annotations, spec) = (&wanted["metadata"]["annotations"], &wanted["spec"]);
     let path = spec["local"].get("path").unwrap_or(&spec["hostPath"]["path"]);
-    let mut patch = json!({
-        "metadata": {"annotations": {NODE: annotations[NODE], BASE: annotations[BASE], FOLDER: annotations[FOLDER]}},
-        "spec": {"nodeAffinity": spec["nodeAffinity"]},
-    });
+    let mut patch = retirement(volume, true);
+    for key in [NODE, BASE, FOLDER, UNUSED] {
+        patch["metadata"]["annotations"][key] = annotations[key].clone();
+    }
+    patch["spec"]["nodeAffinity"] = spec["nodeAffinity"].clone();
+    set_path(&mut patch, volume, path);
+    patch
+}
+
+/// Adds the path to a merge patch, in the kind of source that the volume has.
+pub(super) fn set_path(patch: &mut Value, volume: &PersistentVolume, path: &Value) {
     match volume.spec.as_ref().is_some_and(|spec| spec.local.is_some()) {
         true => patch["spec"]["local"] = json!({"path": path}),
         false => patch["spec"]["hostPath"] = json!({"path": path, "type": "Directory"}),
     }
-    patch
 }
 
 /// The annotations that locate a volume of k3s's provisioner, which would otherwise be sought in the node's own storage folder.

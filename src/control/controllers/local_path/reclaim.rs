@@ -4,13 +4,15 @@ use coracle_apimachinery::client::resource::{NODES, PERSISTENT_VOLUMES};
 use coracle_apimachinery::client::{Key, Object, PatchKind, query_escape};
 use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
 use coracle_controller_runtime::{EventType, Next, ReconcileError};
+use coracle_volume_types::conversion::RETIRED;
 use coracle_volume_types::deleted::{KEEP, Removal};
+use coracle_volume_types::replicated::{COPIES, RECORD};
 use http::Method;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::{Value, json};
 
 use super::config::{Config, ConfigError, entry};
-use super::{FINALIZER, Provisioner, cause, is_ours, keeping, script};
+use super::{FINALIZER, Provisioner, cause, copies, is_ours, keeping, script};
 use crate::volume_hold;
 
 /// What is to be done about a volume.
@@ -21,6 +23,8 @@ pub(super) enum VolumePlan {
     Delete,
     /// The volume is being deleted, the folder stays.
     Release,
+    /// It is replicated, and must be a folder again before it is deleted or released.
+    Unreplicate,
 }
 
 pub(super) fn plan_volume(volume: &PersistentVolume) -> VolumePlan {
@@ -28,8 +32,9 @@ pub(super) fn plan_volume(volume: &PersistentVolume) -> VolumePlan {
     let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     let finalizers = volume.metadata.finalizers.iter().flatten();
     let guarded = finalizers.into_iter().any(|finalizer| finalizer == FINALIZER);
-    let is_in_work = [HELD_BY, FORMER_COPIES].iter().any(|key| entry(&volume.metadata.annotations, key).is_some());
-    match (phase, policy) {
+    let has = |key: &str| entry(&volume.metadata.annotations, key).is_some();
+    let is_in_work = has(HELD_BY) || has(FORMER_COPIES);
+    let plan = match (phase, policy) {
         _ if !is_ours(volume) => VolumePlan::Nothing,
         // Its other folders go first, and only this record leads to them.
         ("Released", Some("Delete")) if is_in_work => VolumePlan::Nothing,
@@ -37,6 +42,12 @@ pub(super) fn plan_volume(volume: &PersistentVolume) -> VolumePlan {
         ("Bound", _) => VolumePlan::Nothing,
         _ if guarded && volume.metadata.deletion_timestamp.is_some() => VolumePlan::Release,
         _ => VolumePlan::Nothing,
+    };
+    match plan {
+        VolumePlan::Delete | VolumePlan::Release if has(RECORD) && has(COPIES) => VolumePlan::Unreplicate,
+        // Only this volume leads to its copies.
+        _ if has(RECORD) || has(RETIRED) => VolumePlan::Nothing,
+        plan => plan,
     }
 }
 
@@ -49,7 +60,10 @@ impl Provisioner {
         match plan_volume(&object.decode()?) {
             VolumePlan::Nothing => {}
             VolumePlan::Release => self.drop_finalizer(&object).await?,
-            VolumePlan::Delete if volume_hold::is_active(&self.api)? => return Ok(volume_hold::RECHECK),
+            VolumePlan::Delete | VolumePlan::Unreplicate if volume_hold::is_active(&self.api)? => {
+                return Ok(volume_hold::RECHECK);
+            }
+            VolumePlan::Unreplicate => self.unreplicate(&object).await?,
             VolumePlan::Delete => {
                 // Data is at stake: the last word has the API, not the cache.
                 let volume: PersistentVolume = match self.api.get(&PERSISTENT_VOLUMES, key).await {
@@ -71,6 +85,17 @@ impl Provisioner {
             }
         }
         Ok(Next::Done)
+    }
+
+    /// Has the replication controller export data that is to be kept, and otherwise remove the copies.
+    async fn unreplicate(&self, object: &Object) -> Result<(), ReconcileError> {
+        let volume: PersistentVolume = object.decode()?;
+        let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+        let is_discarded = object.phase() == "Released" && policy == Some("Delete") && self.origin(&volume).is_none();
+        let mut patch = if is_discarded { copies::retirement(&volume, false) } else { json!({}) };
+        patch["metadata"]["annotations"][COPIES] = Value::Null;
+        patch["metadata"]["resourceVersion"] = object.resource_version.to_string().into();
+        Ok(self.api.patch(&PERSISTENT_VOLUMES, &object.key, "", PatchKind::Merge, &patch).await.map(drop)?)
     }
 
     /// Has the node remove the folder of a volume. One on a node that has left the cluster is out of reach, and left to it.
@@ -164,5 +189,22 @@ mod tests {
         let mut foreign = volume("Released", "Delete", false);
         foreign.metadata.annotations = None;
         assert_eq!(plan_volume(&foreign), VolumePlan::Nothing);
+    }
+
+    #[test]
+    fn a_replicated_volume_outlasts_its_copies() {
+        let cases: [(_, _, &[&str], _); 6] = [
+            ("Bound", "Delete", &[COPIES, RECORD], VolumePlan::Nothing),
+            ("Released", "Delete", &[COPIES, RECORD], VolumePlan::Unreplicate),
+            ("Released", "Retain", &[COPIES, RECORD], VolumePlan::Unreplicate),
+            ("Released", "Delete", &[RECORD], VolumePlan::Nothing),
+            ("Released", "Retain", &[RETIRED], VolumePlan::Nothing),
+            ("Released", "Delete", &[COPIES], VolumePlan::Delete),
+        ];
+        for (phase, policy, keys, expected) in cases {
+            let mut volume = volume(phase, policy, true);
+            volume.metadata.annotations.as_mut().unwrap().extend(keys.iter().map(|key| ((*key).into(), "x".into())));
+            assert_eq!(plan_volume(&volume), expected, "{phase} {policy} {keys:?}");
+        }
     }
 }

@@ -64,12 +64,7 @@ pub(super) fn volume_for(
     };
     let node_name = text(&node.metadata.name);
     let spec = claim.spec.clone().unwrap_or_default();
-    let only_this = |key: &str| json!([{"key": key, "operator": "In", "values": [node_name]}]);
-    // A node chooses its own labels and could claim another's, so its name decides. Tools written for k3s read the label.
-    let mut term = json!({"matchFields": only_this("metadata.name")});
-    if node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME)) == Some(&node_name) {
-        term["matchExpressions"] = only_this(HOSTNAME);
-    }
+    let mut term = node_term(&node_name, Some(node));
     if let Some(key) = entry(&class.parameters, "nodeAffinityKey").filter(|key| *key != HOSTNAME)
         && let Some(value) = entry(&node.metadata.labels, key)
     {
@@ -97,6 +92,17 @@ pub(super) fn volume_for(
             source: details,
         },
     }))
+}
+
+/// The term of an affinity that admits only the node of this name.
+pub(super) fn node_term(name: &str, node: Option<&Node>) -> Value {
+    let only_this = |key: &str| json!([{"key": key, "operator": "In", "values": [name]}]);
+    // A node chooses its own labels and could claim another's, so its name decides. Tools written for k3s read the label.
+    let mut term = json!({"matchFields": only_this("metadata.name")});
+    if node.and_then(|node| entry(&node.metadata.labels, HOSTNAME)) == Some(name) {
+        term["matchExpressions"] = only_this(HOSTNAME);
+    }
+    term
 }
 
 /// Refuses a path in a node's response that is not the requested folder in some storage folder.
