@@ -1,31 +1,23 @@
 //! What would stop if a machine died now, and when it would be back.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::client::object::parse;
-use coracle_apimachinery::client::resource::{NODES, PERSISTENT_VOLUMES, PODS, REPLICA_SETS};
-use coracle_apimachinery::client::{Key, Object, Resource};
+use coracle_apimachinery::client::resource::{NODES, PODS, REPLICA_SETS};
+use coracle_apimachinery::client::{Object, Resource};
 use coracle_apimachinery::failover::{FencedPods, LEASE_NAMESPACE};
 use coracle_apimachinery::metered;
-use coracle_apimachinery::volume::claim_names;
 use coracle_scheduler::rehearsal::{Departure, Obstacle, Rehearsal};
-use coracle_volume_types::conversion;
-use coracle_volume_types::replicated::{RECORD, Standing};
-use k8s_openapi::api::core::v1::{Node, NodeStatus, PersistentVolume, Pod};
+use k8s_openapi::api::core::v1::{Node, NodeStatus};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::inventory::{Inventory, rehearse, standby_node};
 use super::machines::Machines;
 use super::mobility::{self, Mobility};
 use super::summary;
 use crate::isolation;
-
-/// About how long a replicated volume takes to continue with its other copy.
-const VOLUME_FAILOVER: Duration = Duration::from_secs(15);
 
 /// About how long the replication controller takes to promote the second copy of a volume.
 const VOLUME_FAILOVER: Duration = Duration::from_secs(20);
@@ -85,8 +77,6 @@ pub struct Forecast {
     hosts: BTreeMap<String, Host>,
     /// The ready pods of each.
     workloads: BTreeMap<Workload, usize>,
-    /// The claims whose volumes have two current copies.
-    replicated: BTreeSet<Key>,
 }
 
 #[derive(Default)]
@@ -102,8 +92,6 @@ struct ActivePod {
     workload: Option<Workload>,
     mobility: Mobility,
     is_fenced: bool,
-    /// The failover of a volume deletes it, and a controller replaces it.
-    follows_volume: bool,
 }
 
 /// `None` for a pod that is not ready, or serves only its own machine.
@@ -119,23 +107,6 @@ fn with_attached_volumes_only(node: Node) -> Box<Node> {
     Box::new(Node { status: Some(NodeStatus { volumes_attached, ..NodeStatus::default() }), ..Node::default() })
 }
 
-/// The claim of a volume with two current copies, and a stand-in for the volume that both their nodes reach.
-fn on_both_nodes(object: &Object) -> Option<(Key, Object)> {
-    if !object.mentions(RECORD) {
-        return None;
-    }
-    let PersistentVolume { metadata, spec, .. } = object.decode().ok()?;
-    let record = conversion::record(metadata.annotations.as_ref()?)?;
-    let secondary = record.secondary.filter(|_| record.standing == Standing::Both && record.seed.is_none())?;
-    let terms = [record.primary.node, secondary.node]
-        .map(|node| json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]}));
-    let mut volume = json!({"metadata": metadata, "spec": spec});
-    volume["spec"]["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": terms}});
-    let claim = spec?.claim_ref?;
-    let stand_in = parse(&PERSISTENT_VOLUMES, volume.to_string().as_bytes(), false).ok()?;
-    Some((Key::new(&claim.namespace?, &claim.name?), stand_in))
-}
-
 impl Forecast {
     /// For all machines, or for one.
     pub fn new(only: Option<&str>) -> Self {
@@ -149,9 +120,7 @@ impl Forecast {
 
     /// Takes in an object. One that cannot be decoded is reported, and has the effect that it would have on a failover.
     pub fn add(&mut self, resource: &Resource, object: Arc<Object>) {
-        let replicated = if *resource == PERSISTENT_VOLUMES { on_both_nodes(&object) } else { None };
-        rehearse(&mut self.rehearsal, resource, replicated.as_ref().map_or(&*object, |(_, volume)| volume));
-        self.replicated.extend(replicated.map(|(claim, _)| claim));
+        rehearse(&mut self.rehearsal, resource, &object);
         match &*resource.kind {
             "Pod" if object.is_active() => self.add_pod(&object),
             "Node" => {
@@ -189,16 +158,11 @@ impl Forecast {
         let Some(host) = self.hosts.get_mut(name) else { return };
         let is_fenced = host.fenced.as_ref().is_some_and(|fenced| fenced.pods.contains(&*pod.uid));
         if is_fenced || self.only.as_deref().is_none_or(|only| only == name) {
-            let is_replicated = |claim: String| self.replicated.contains(&Key::new(pod.key.namespace(), &claim));
-            let follows_volume = !self.replicated.is_empty()
-                && pod.controller().is_some()
-                && pod.decode::<Pod>().is_ok_and(|pod| claim_names(&pod).any(is_replicated));
             let mobility = match &host.node {
-                _ if follows_volume => Mobility::Fenced(VOLUME_FAILOVER),
                 Some(node) => mobility::of(&self.inventory, node, host.fenced.as_ref(), pod),
                 None => Mobility::Immobile("its node cannot be decoded"),
             };
-            host.pods.push(ActivePod { uid: pod.uid.clone(), workload, mobility, is_fenced, follows_volume });
+            host.pods.push(ActivePod { uid: pod.uid.clone(), workload, mobility, is_fenced });
         }
     }
 
@@ -229,10 +193,7 @@ impl Forecast {
         for (pod, mobility) in pods {
             let Some(key) = &pod.workload else { continue };
             let obstacle = obstacles.get(&pod.uid).cloned().or_else(|| self.rehearsal.pinned(&pod.uid));
-            let (after, mut reason) = delays.recovery(mobility, obstacle, loses_majority, is_braked);
-            if pod.follows_volume && after.is_some() {
-                "its replicated volume must fail over".clone_into(&mut reason);
-            }
+            let (after, reason) = delays.recovery(mobility, obstacle, loses_majority, is_braked);
             let [kind, namespace, name] = (**key).clone();
             let (remaining, replaced_after_seconds) = (self.workloads[key], Some(0));
             let new =
