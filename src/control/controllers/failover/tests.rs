@@ -154,7 +154,7 @@ fn only_pods_without_state_of_a_workload_that_may_surge_leave_early() {
         (json!({"nodeName": "n0"}), None, "nodeName"),
         (claim("share"), Some(315), "a claim"),
         (claim("disk"), None, "behind a fence"),
-        (claim("both"), Some(15), "replicated volume"),
+        (claim("both"), Some(20), "replicated volume"),
         (claim("alone"), None, "pinned"),
         (claim("local"), None, "claim local is pinned"),
         (large, None, "1 Insufficient cpu"),
