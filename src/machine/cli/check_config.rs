@@ -44,10 +44,21 @@ pub(super) fn requirements(data_dir: &Path) -> Vec<Requirement> {
     all
 }
 
+/// Most machines need none of this, so it fails nothing.
+fn for_replication(obstacles: Vec<String>) -> Vec<Requirement> {
+    let requirement = |failure| Requirement { name: "replicated volumes", failure, optional: true };
+    if obstacles.is_empty() {
+        vec![requirement(None)]
+    } else {
+        obstacles.into_iter().map(Some).map(requirement).collect()
+    }
+}
+
 /// Prints a line for each requirement; fails when one that is not optional is missing.
 pub fn run(instance: &Instance) -> anyhow::Result<ExitCode> {
     let mut missing = 0;
-    for Requirement { name, failure, optional } in requirements(&instance.data_dir) {
+    let replication = for_replication(coracle_replicas::prerequisites());
+    for Requirement { name, failure, optional } in requirements(&instance.data_dir).into_iter().chain(replication) {
         match (failure, optional) {
             (None, _) => print_line(format_args!("ok       {name}")),
             (Some(remedy), true) => print_line(format_args!("lacking  {name} (optional): {remedy}")),
@@ -100,6 +111,17 @@ fn forwarding() -> Fact {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_obstacle_to_replication_is_an_optional_line() {
+        let lines =
+            |obstacles| Vec::from_iter(for_replication(obstacles).into_iter().map(|it| (it.failure, it.optional)));
+        assert_eq!(lines(Vec::new()), [(None, true)]);
+        assert_eq!(
+            lines(vec!["a".to_owned(), "b".to_owned()]),
+            [(Some("a".to_owned()), true), (Some("b".to_owned()), true)]
+        );
+    }
 
     #[test]
     fn releases_are_compared_as_numbers() {
