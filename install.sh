@@ -37,6 +37,7 @@
 #   INSTALL_CORACLE_FORCE_RESTART     true: restart the service even if nothing changed
 #   INSTALL_CORACLE_TIMEOUT           seconds to wait for each of the API, the node and the example (default: 300)
 #   INSTALL_CORACLE_SKIP_SYSTEMD      true: start Coracle as a background process, even with systemd or OpenRC
+#   INSTALL_CORACLE_REPLICATION       true: install the distribution's packages that replicated volumes need
 #   INSTALL_CORACLE_AS_K3S            true: read K3S_* and INSTALL_K3S_*, and use k3s's directories, command and service name
 #   CORACLE_*                         server or agent settings (CORACLE_DATA_DIR, CORACLE_NODE_NAME, ...), saved for the service
 #   HTTP_PROXY, HTTPS_PROXY, NO_PROXY proxy settings, saved for the service, as is ALL_PROXY; also with the prefix CONTAINERD_

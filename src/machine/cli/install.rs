@@ -9,6 +9,7 @@
 //! | `binary` | which binary is installed, and where |
 //! | `saved`, `merge` | the settings of earlier runs, and which of them stay |
 //! | `checks` | the checks of the settings and of the machine |
+//! | `replication` | the packages for replicated volumes |
 //! | `disk` | the disk of the data directory |
 //! | `k3s` | an installation in the place of k3s |
 //! | `service`, `templates`, `quoting` | the files of the service |
@@ -24,6 +25,7 @@ mod merge;
 mod options;
 mod quickstart;
 pub(super) mod quoting;
+mod replication;
 mod restart;
 mod saved;
 mod service;
@@ -63,6 +65,7 @@ use super::kubectl;
 use super::terminal::shell_word;
 use crate::configuration::Role;
 
+const REPLICATION: &str = "INSTALL_CORACLE_REPLICATION";
 const TOKEN: &str = "CORACLE_TOKEN";
 const AGENT_TOKEN: &str = "CORACLE_AGENT_TOKEN";
 const AGENT_TOKEN_FILE: &str = "agent-join-token";
@@ -98,6 +101,7 @@ pub fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     }
     let nothing_installed = |error: InstallError| anyhow!("{}; nothing was installed", explain(&error));
     let (plan, links) = Plan::make(&args.args).map_err(nothing_installed)?;
+    plan.prepare_replication().map_err(|error| anyhow!("{}; Coracle was not installed", explain(&error)))?;
     plan.place_binary().map_err(nothing_installed)?;
     links.keep();
     plan.place_kubectl()?;
@@ -191,6 +195,20 @@ impl Plan {
         Ok((plan, links))
     }
 
+    fn prepare_replication(&self) -> Result<(), InstallError> {
+        if !self.options.is_on(REPLICATION) {
+            return Ok(());
+        }
+        if !self.effective.has_node {
+            print_line(format_args!("warning: ignoring {REPLICATION}, because this machine runs no pods"));
+            return Ok(());
+        }
+        match replication::prepare() {
+            Err(error @ InstallError::NoReplication(_)) => checks::refuse(&self.options, error),
+            outcome => outcome,
+        }
+    }
+
     fn place_binary(&self) -> Result<(), InstallError> {
         if !self.binary.is_current && !self.is_beside_k3s {
             restart::require(self)?;
@@ -257,6 +275,11 @@ pub(super) fn is_packaged() -> bool {
 /// Whether a run starts the service, as opposed to only installing it.
 pub(super) fn starts() -> bool {
     Options::read(&Schema::load(), &[]).is_ok_and(|options| options.starts())
+}
+
+/// Installs the packages for replicated volumes, and fails if the machine still cannot hold copies.
+pub(super) fn prepare_replication() -> anyhow::Result<()> {
+    Ok(replication::prepare()?)
 }
 
 /// Fails if the disk that `/etc/fstab` names for the data directory is not mounted.

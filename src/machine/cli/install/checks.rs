@@ -175,7 +175,7 @@ pub fn of_machine(plan: &Plan) -> Result<(), InstallError> {
 }
 
 /// A user who only installs may prepare an image for another machine, or write the configuration later.
-fn refuse(options: &Options, error: InstallError) -> Result<(), InstallError> {
+pub fn refuse(options: &Options, error: InstallError) -> Result<(), InstallError> {
     if options.starts() {
         return Err(error);
     }

@@ -108,6 +108,10 @@ pub enum InstallError {
     NoServer,
     #[error("this machine cannot run a node (see the errors above)")]
     UnfitMachine,
+    #[error("{program} could not install {packages}: {errors}")]
+    Packages { program: &'static str, packages: &'static str, errors: String },
+    #[error("this machine cannot hold replicated volumes: {}", .0.join("; "))]
+    NoReplication(Vec<String>),
 
     #[error(
         "k3s is installed here ({}): INSTALL_CORACLE_AS_K3S needs a machine without it, and 'coracle migrate' moves \

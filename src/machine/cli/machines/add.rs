@@ -147,6 +147,9 @@ impl<'a> Addition<'a> {
 
     fn join(&self, candidate: &mut Candidate) -> anyhow::Result<()> {
         let connection = &mut candidate.connection;
+        if self.args.replication {
+            connection.call::<()>(&Request::PrepareReplication)?;
+        }
         if let Some((setup, address)) = candidate.installation.take() {
             let token = self.token(connection, &address)?;
             connection.report(format_args!("installing, and joining https://{address}"));

@@ -90,6 +90,9 @@ pub struct AddArgs {
     /// Time that each machine has to become Ready
     #[arg(long, default_value = "5m", value_name = "TIME", value_parser = super::duration::parse)]
     timeout: Duration,
+    /// Install the packages that replicated volumes need, also on machines that have already joined
+    #[arg(long, conflicts_with = "witness")]
+    replication: bool,
     #[command(flatten)]
     connection: ConnectionArgs,
 }

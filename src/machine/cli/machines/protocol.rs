@@ -32,6 +32,8 @@ pub enum Request {
         address: String,
         token: String,
     },
+    /// Installs the packages for replicated volumes.
+    PrepareReplication,
     Install {
         setup: Setup,
         address: String,

@@ -73,6 +73,7 @@ fn serve(request: Request, selected: &mut Option<PathBuf>) -> anyhow::Result<Val
         Request::Install { setup, address, token, timeout_seconds } => {
             install(data_dir, &setup, &address, &token, timeout_seconds)?
         }
+        Request::PrepareReplication => crate::cli::install::prepare_replication()?,
         Request::Stop => {
             let mut errors = Vec::new();
             uninstall::stop_instance(data_dir, &mut errors);
