@@ -34,6 +34,9 @@ pub struct Origin {
     pub base: String,
     /// All nodes mount its file system.
     pub is_shared: bool,
+    /// It is the image of a retired replicated copy, which may be stale, and not the files of a deleted claim.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_image: bool,
 }
 
 /// Data that can be brought back.

@@ -40,7 +40,8 @@ impl Cluster {
         let mut found: Vec<(&String, DeletedVolume)> = Vec::new();
         for node in nodes {
             let all = self.deleted_volumes(node).await?;
-            found.extend(all.into_iter().filter(|it| is_wanted(&it.origin)).map(|it| (node, it)));
+            found
+                .extend(all.into_iter().filter(|it| !it.origin.is_image && is_wanted(&it.origin)).map(|it| (node, it)));
         }
         let last = found.into_iter().max_by_key(|(_, it)| it.seconds_left);
         Ok(last.map(|(node, it)| Kept {

@@ -149,6 +149,7 @@ impl Provisioner {
             annotations: last.annotations,
             base: entry(&volume.metadata.annotations, BASE).unwrap_or_default().to_owned(),
             is_shared: is_shared(volume),
+            is_image: false,
         })
     }
 

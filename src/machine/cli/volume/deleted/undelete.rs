@@ -110,6 +110,11 @@ impl UndeleteArgs {
                 .fill(client, created.get(name))
                 .with_context(|| format!("failed to bring back {found}; {}", target.retry_advice()))?;
             report(format!("The claim {} has the data of {found}.", target.key()));
+            if found.volume.origin.is_image {
+                report(
+                    "It is the image of a replicated copy; docs/replicated-volumes.md shows how to read it.".to_owned(),
+                );
+            }
         }
         Ok(())
     }
