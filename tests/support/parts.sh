@@ -10,7 +10,7 @@ for file in tests/support/parts/*.sh; do
 done
 
 builds=(build compile)
-defaults=(stories security unit runtime raft fence-model quickstart)
+defaults=(stories security unit runtime raft models quickstart)
 linters=(clippy fmt deny shell python go javascript typescript workflows selection)
 
 is_function() { declare -F "$1" >/dev/null; }

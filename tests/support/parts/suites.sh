@@ -87,5 +87,5 @@ part_security() {
 	step runtime escape::
 	step each_test . tests/fuzz/main.rs
 }
-tools_for_fence-model() { install_packages spin; }
-part_fence-model() { tests/models/run; }
+tools_for_models() { install_packages spin; }
+part_models() { tests/models/run; }
