@@ -8,7 +8,7 @@ use coracle_volume_types::replicated::{Action, Disk, Health, Link, Live, Record,
 
 use super::filling;
 
-/// How long a volume waits for its primary or for a connection. It exceeds the interval at which copies try to connect.
+/// How long a volume waits for a primary that neither the leader nor the secondary reaches.
 const FAILOVER_DELAY: Duration = Duration::from_secs(8);
 /// How long copies get to come up and to connect before a person is asked.
 const DECISION_DELAY: Duration = Duration::from_secs(20);
@@ -79,6 +79,10 @@ fn is_current(copy: &Live) -> bool {
 
 fn has_current_peer(copy: &Live) -> bool {
     matches!(copy.link, Link::Connected { peer_disk: Disk::UpToDate, .. })
+}
+
+fn has_peer_with_disk(copy: &Live) -> bool {
+    matches!(copy.link, Link::Connected { peer_disk, .. } if peer_disk != Disk::Absent)
 }
 
 /// A plan in the making. The sides follow its record.
@@ -181,9 +185,11 @@ impl<'a> Step<'a> {
         if self.live(Side::Secondary).is_some_and(|it| it.is_primary) {
             self.order(Side::Secondary, Action::GiveUp);
         }
-        if self.standing() == Standing::Joining
-            && self.linked().is_some_and(|(primary, secondary)| has_current_peer(primary) && is_current(secondary))
-        {
+        // A copy that connects to a peer without a disk is called up to date unchecked.
+        let has_joined = |(primary, secondary): (&Live, &Live)| {
+            (is_current(primary) || primary.is_primary) && has_current_peer(primary) && is_current(secondary)
+        };
+        if self.standing() == Standing::Joining && self.linked().is_some_and(has_joined) {
             self.plan.record.standing = Standing::Both;
         }
         let is_alone = self.standing() == Standing::Alone;
@@ -205,6 +211,7 @@ impl<'a> Step<'a> {
             self.plan.record.standing = Standing::Joining;
         }
         let health = match primary.link {
+            _ if !self.is_trusted(primary) && !has_peer_with_disk(primary) => self.undecided(),
             _ if !is_running || !primary.is_mounted => Health::Interrupted,
             Link::Connected { peer_disk: Disk::UpToDate, .. } if self.standing() == Standing::Both => {
                 Health::Replicated
@@ -230,7 +237,7 @@ impl<'a> Step<'a> {
             }
             return Health::Interrupted;
         }
-        if !primary.is_mounted && (is_running || is_connected(primary)) {
+        if !primary.is_mounted && (is_running || has_peer_with_disk(primary)) {
             self.order(Side::Primary, Action::Promote { is_new: false });
             return health;
         }
@@ -246,16 +253,19 @@ impl<'a> Step<'a> {
         health
     }
 
+    /// While a copy joins, a primary that was attached anew may have been called up to date by a peer that lost its disk.
+    fn is_trusted(&self, primary: &Live) -> bool {
+        primary.is_primary || self.standing() != Standing::Joining
+    }
+
     fn must_be_alone(&self, primary: &Live) -> bool {
-        let (is_alone, is_deserted) = (self.standing() == Standing::Alone, self.live(Side::Secondary).is_none());
-        match primary {
-            _ if self.facts.replacement.is_some() => true,
-            _ if is_connected(primary) => false,
-            Live { is_frozen: true, .. } => true,
-            // Then it may also start by itself after a reboot.
-            Live { is_primary: true, .. } => is_deserted && !is_alone,
-            _ => is_alone || self.state(Side::Secondary).is_none() || self.facts.interrupted_for >= FAILOVER_DELAY,
+        if !self.is_trusted(primary) {
+            return false;
         }
+        // A primary that is recorded as alone also starts by itself after a reboot.
+        let is_deserted = self.live(Side::Secondary).is_none() && self.standing() != Standing::Alone;
+        let has_reason = primary.is_frozen || !primary.is_primary || is_deserted;
+        self.facts.replacement.is_some() || (has_reason && !is_connected(primary))
     }
 
     /// The only way in which a copy goes on by itself. The caller has checked the disk in the same report that shows it standalone.
@@ -281,8 +291,9 @@ impl<'a> Step<'a> {
         let is_due = |heir: &Live| match primary {
             Some(State::Missing) => true,
             Some(State::Up(it)) if it.disk == Disk::Absent => true,
-            None if self.facts.is_primary_lost => true,
-            _ => !is_connected(heir) && self.facts.interrupted_for >= FAILOVER_DELAY,
+            // To connect them instead would end the standing that allows a failover.
+            Some(_) => !is_connected(heir),
+            None => self.facts.is_primary_lost || (!is_connected(heir) && self.facts.interrupted_for >= FAILOVER_DELAY),
         };
         if self.facts.may_fail_over && heir.is_some_and(is_due) {
             self.continue_alone(Side::Secondary);
@@ -317,24 +328,26 @@ impl<'a> Step<'a> {
         let (Some(primary), Some(secondary)) = (self.live(Side::Primary), self.live(Side::Secondary)) else { return };
         let is_void = self.standing() == Standing::Void;
         let lacks_disk = [primary, secondary].iter().any(|it| matches!(it.disk, Disk::Absent | Disk::Changing));
-        if lacks_disk || (secondary.is_primary && (primary.is_primary || !is_void)) {
+        // A frozen primary thaws when it connects, even to a peer that has meanwhile lost its disk.
+        if lacks_disk || secondary.is_primary || (is_void && primary.is_primary) {
             return;
         }
-        let is_leading = matches!(self.standing(), Standing::Alone | Standing::Joining)
-            && primary.is_primary
-            && is_current(primary)
-            && !primary.is_frozen;
+        let discards = primary.is_primary && is_current(primary) && !primary.is_frozen;
         for (side, copy, other) in [(Side::Primary, primary, secondary), (Side::Secondary, secondary, primary)] {
-            // Under a void record, the peer may be a copy that the record does not know yet.
-            let is_misdirected = copy.peer != other.own && !(is_void && is_connected(copy));
-            let Some(peer) = other.own.clone().filter(|_| copy.link == Link::Standalone || is_misdirected) else {
+            let Some(peer) = other.own.clone() else { continue };
+            let is_misdirected = copy.peer.as_ref() != Some(&peer);
+            if is_connected(copy) && is_misdirected && !is_void {
+                self.order(side, Action::Isolate);
+            }
+            // Both must have noticed the end of a connection, or a report of it would be paired with one of the next.
+            if is_connected(primary) || is_connected(secondary) || !(is_misdirected || copy.link == Link::Standalone) {
                 continue;
-            };
-            // A connected primary whose disk fails goes on writing to its peer only.
-            if self.standing() == Standing::Alone {
+            }
+            // A connected primary whose disk fails writes to its peer only, and one that loses the target of a resync does not freeze.
+            if !is_void {
                 self.plan.record.standing = Standing::Joining;
             }
-            self.order(side, Action::Connect { peer, discards: is_leading && side == Side::Secondary });
+            self.order(side, Action::Connect { peer, discards: discards && side == Side::Secondary });
         }
     }
 
