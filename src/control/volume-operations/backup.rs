@@ -226,6 +226,20 @@ impl<'a> Attempt<'a> {
         let cluster = &run.cluster;
         let volumes = claims.iter().map(|claim| cluster.volume(claim)).collect::<Outcome<Vec<_>>>()?;
         run.require_free(&volumes)?;
+        let result = Box::pin(Self::of_volumes(run, volumes.clone(), may_init, batch_node)).await;
+        if matches!(result, Err(Failure::Refused(_)) | Ok(Some(Stored { flaw: Some(_), .. }))) {
+            cluster.require_undisturbed(&volumes)?;
+        }
+        result
+    }
+
+    async fn of_volumes(
+        run: &'a Run,
+        volumes: Vec<Volume>,
+        may_init: bool,
+        batch_node: Option<&str>,
+    ) -> Outcome<Option<Stored>> {
+        let (cluster, claims) = (&run.cluster, &claims_of(&volumes)[..]);
         let (users, site) = (cluster.users(claims), &volumes.first().ok_or_else(unexpected)?.site);
         let nearest = users.iter().find_map(|user| user.object.node.as_deref()).unwrap_or(&site.node);
         let node = if site.is_shared { cluster.any_node(&[nearest]).await? } else { site.node.clone() };

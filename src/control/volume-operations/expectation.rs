@@ -9,8 +9,12 @@ use crate::volume::Volume;
 impl Volume {
     /// `None` while an operation holds the volume, since its folder is then exchanged or on its way to another node.
     /// The same goes for one that is left to a recovery: its data may be elsewhere, and newer than any backup.
+    /// A replicated volume is only measured, and not while it may be frozen. Its own findings report its absence.
     pub fn expectation(&self, records: &Records) -> Option<NodeVolume> {
-        if self.holder().is_some() || records.operations.iter().any(|operation| self.is_left_to(operation)) {
+        if self.holder().is_some()
+            || self.is_interrupted()
+            || records.operations.iter().any(|operation| self.is_left_to(operation))
+        {
             return None;
         }
         let host_path = self.object.spec.as_ref()?.host_path.as_ref();
@@ -25,7 +29,7 @@ impl Volume {
             node: self.site.node.clone(),
             path: self.path(),
             is_host_path: host_path.is_some(),
-            is_created_on_use: is_lenient && !has_had_data,
+            is_created_on_use: (is_lenient && !has_had_data) || self.record().is_some(),
             is_provisioned: !self.is_host,
             has_backup,
             capacity: self.capacity(),

@@ -7,6 +7,8 @@ use coracle_apimachinery::client::resource::{CONFIG_MAPS, NODES, PERSISTENT_VOLU
 use coracle_apimachinery::conditions;
 use coracle_apimachinery::failover::CLUSTER_RESTORED;
 use coracle_apimachinery::reading::Item;
+use coracle_apimachinery::scan::text;
+use coracle_volume_types::replicated;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
@@ -97,6 +99,16 @@ pub fn ready_nodes<E>(scan: Scan<'_, E>) -> Result<ReadyNodes, E> {
 fn is_awaited(node: &Node) -> bool {
     let ready = node.status.as_ref().and_then(|status| conditions::find(&status.conditions, "Ready"));
     ready.is_some_and(|ready| ready.reason.as_deref() == Some(CLUSTER_RESTORED))
+}
+
+/// Whether any volume has or awaits copies. It decodes none.
+pub fn has_replicated<E>(scan: Scan<'_, E>) -> Result<bool, E> {
+    let mut is_found = false;
+    scan(&PERSISTENT_VOLUMES, "", &mut |item| {
+        is_found |= text(item.json, &["metadata", "annotations", replicated::STATUS]).is_some();
+        Ok(())
+    })?;
+    Ok(is_found)
 }
 
 /// Reads [`Claims::volumes`].

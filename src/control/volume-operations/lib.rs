@@ -21,6 +21,8 @@
 //! | `batch` | the confirmation of several backups by one command |
 //! | `restore`, `fill`, `moving`, `recovery` | the operations that give a claim other data or another node |
 //! | `switch`, `former` | their common end; the folders that they leave |
+//! | [`replicated`], `health` | what the operations know about replicated volumes; their findings |
+//! | `replication` | the controller of replicated volumes, which has tasks of its own |
 //! | `workloads` | the pods that stopped workloads would create |
 //! | `placement` | which nodes admit the pods of a claim |
 //! | `locks` | which locks of the repository may be removed |
@@ -51,6 +53,7 @@ mod expectation;
 mod fallback;
 mod fill;
 mod former;
+mod health;
 mod hooks;
 pub mod host;
 #[cfg(test)]
@@ -68,6 +71,8 @@ pub mod record;
 mod recovery;
 mod refusal;
 mod repair;
+pub mod replicated;
+mod replication;
 mod repository;
 mod restic;
 mod restorable;
@@ -115,6 +120,12 @@ pub trait Host: Send + Sync {
     /// Whether this server sees a mount point without its disk at the folder of the repository. This blocks.
     fn is_disk_absent(&self, folder: &str) -> bool;
 
+    /// The voting members of the cluster, with witnesses.
+    fn voters(&self) -> usize;
+
+    /// Whether the cluster version allows replicated volumes now.
+    fn allows_replication(&self) -> bool;
+
     /// The [`Situation::recovery`] is recorded in the cluster.
     fn forget_recovery(&self);
 }
@@ -152,6 +163,11 @@ pub fn start(term: &Term, settings: &Settings, host: Arc<dyn Host>) {
     // Its Jobs mount any folder of any node, so a role of its own would restrict nothing.
     let api = term.api_as("system:apiserver");
     let (events, settings) = (term.recorder.events(&api, "volume-operations"), settings.clone());
+    let replication = (api.clone(), term.recorder.events(&api, "volume-replication"), settings.clone(), host.clone());
+    term.start_task("volume-replication", move || {
+        let (api, events, settings, host) = replication.clone();
+        replication::run(api, events, settings, host).boxed()
+    });
     term.start_task("volume-operations", move || {
         runner::run(api.clone(), events.clone(), settings.clone(), host.clone()).boxed()
     });

@@ -48,8 +48,15 @@ impl Run {
         }
         from.iter().chain(&to).try_for_each(|node| cluster.node(node).map(drop))?;
         let is_there = |it: &Volume| !it.site.is_shared && !it.is_host && Some(it.site.node.as_str()) == from;
-        left.extend(cluster.all_volumes().filter(is_there).map(|volume| volume.claim));
-        if let Some(from) = from.filter(|_| left.is_empty()) {
+        let mut has_volumes = false;
+        for volume in cluster.all_volumes().filter(is_there) {
+            has_volumes = true;
+            match volume.record() {
+                Some(_) => self.result(Refusal::Replicated(volume.claim).to_string()),
+                None => left.push(volume.claim),
+            }
+        }
+        if let Some(from) = from.filter(|_| !has_volumes) {
             self.result(format!("Node {from} has no volumes of claims"));
         }
         left.extend(self.left_behind());
@@ -120,6 +127,9 @@ impl Run {
         }
         if let Some(volume) = volumes.iter().find(|volume| volume.is_host) {
             return Err(volume.immovable());
+        }
+        if let Some(volume) = volumes.iter().find(|volume| volume.record().is_some()) {
+            return Err(Refusal::Replicated(volume.claim.clone()).into());
         }
         if !force {
             require_controllers(users.iter())?;

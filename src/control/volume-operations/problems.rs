@@ -43,6 +43,7 @@ pub struct Snapshot<'a> {
 impl Snapshot<'_> {
     pub fn problems(&self) -> Vec<Finding> {
         let mut all = Vec::new();
+        all.extend(self.volumes.iter().filter_map(|volume| self.of_copies(volume)));
         self.of_repository(&mut all);
         self.of_backups(&mut all);
         self.of_skipped(&mut all);
@@ -53,6 +54,10 @@ impl Snapshot<'_> {
     }
 
     pub fn write_metrics(&self, text: &mut Text) {
+        self.write_copies(text);
+        if !self.settings.is_enabled() {
+            return;
+        }
         let since = self.since();
         let gauges: [(&str, &str, Gauge<'_>); 3] = [
             (
@@ -109,7 +114,7 @@ impl Snapshot<'_> {
     }
 
     /// Where the volumes of a lost node can go.
-    fn other_node(&self) -> &str {
+    pub(crate) fn other_node(&self) -> &str {
         self.nodes.iter().find(|(_, is_open)| **is_open).map_or("NODE", |(name, _)| name)
     }
 
@@ -258,7 +263,8 @@ impl Snapshot<'_> {
     /// The administrator decides whether a node is lost, so this only offers the way.
     fn of_nodes(&self, all: &mut Vec<Finding>) {
         let mut lost = BTreeMap::<(&str, &str), Vec<&Volume>>::new();
-        for volume in self.volumes.iter().filter(|it| self.is_lost(it) && it.status().stored.is_some()) {
+        let is_stranded = |it: &&Volume| self.is_lost(it) && it.filled_record().is_none();
+        for volume in self.volumes.iter().filter(is_stranded).filter(|it| it.status().stored.is_some()) {
             let (claim, node) = (&volume.claim, &volume.site.node);
             if volume.is_pinned_host() {
                 let what = format!("the data of {claim} is on node {node}, which is unavailable");
@@ -444,7 +450,7 @@ fn flaw(volume: &Volume) -> Option<(Code, String)> {
     }
 }
 
-fn about(finding: Finding, volumes: &[&Volume]) -> Finding {
+pub(crate) fn about(finding: Finding, volumes: &[&Volume]) -> Finding {
     about_claims(finding, &Vec::from_iter(volumes.iter().map(|volume| &volume.claim)))
 }
 

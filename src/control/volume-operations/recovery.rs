@@ -11,7 +11,9 @@ use coracle_apimachinery::conditions;
 use coracle_apimachinery::failover::is_unseen_since_restore;
 use coracle_controller_runtime::ReconcileError;
 use coracle_controllers::local_path::Site;
-use coracle_volume_types::{Contents, Place};
+use coracle_volume_types::deleted::Origin;
+use coracle_volume_types::replicated::{self, Record};
+use coracle_volume_types::{Contents, conversion};
 use futures::FutureExt;
 use futures::future::join_all;
 use jiff::Timestamp;
@@ -25,10 +27,11 @@ use crate::node::probe;
 use crate::pods::{Tie, claims_of};
 use crate::record::{Choice, Claim, Restore, Source, Stranded, Undecided, Whereabouts};
 use crate::refusal::Refusal;
+use crate::replicated::replicas;
 use crate::run::{INTERVAL, Run};
 use crate::survivors::Kept;
-use crate::switch::Content;
-use crate::volume::{FormerCopy, Volume};
+use crate::switch::{Content, Target};
+use crate::volume::{FormerCopy, Volume, place};
 
 const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 /// On a new machine, former servers are awaited only for this time.
@@ -144,6 +147,10 @@ impl Run {
     /// A node may return between the restores of two claims of a pod. Only an administrator can choose the side that counts.
     fn require_one_node(&self, claim: &Claim) -> Outcome {
         let volume = self.cluster.volume(claim)?;
+        // Its node changes with a failover, and its backup must not be advised while it has a copy.
+        if volume.filled_record().is_some() {
+            return Ok(());
+        }
         match self.followed_node(std::slice::from_ref(claim)) {
             Some(node) if node != volume.site.node && !volume.site.is_shared && !self.has_switched(&volume) => {
                 Err(Refusal::LeftBehind { claim: claim.clone(), node }.into())
@@ -153,7 +160,8 @@ impl Run {
     }
 
     /// The data of a claim that was deleted after the snapshot is newer than any backup. A moved volume has it on another node.
-    async fn require_no_deleted_data(&self, volume: &Volume, census: &Census) -> Outcome {
+    /// So are copies that were made after the snapshot, and those that were still being filled at its time.
+    async fn require_no_newer_data(&self, volume: &Volume, census: &Census) -> Outcome {
         let cluster = &self.cluster;
         let mut nodes = Vec::new();
         for node in cluster.node_names() {
@@ -162,7 +170,28 @@ impl Run {
                 nodes.push(node);
             }
         }
-        match cluster.find_deleted(&nodes, &|origin| origin.volume == volume.name()).await? {
+        for node in &nodes {
+            if cluster.inspect(node, replicated::place(volume.name())).await?.exists {
+                return Err(Refusal::NewerCopy(node.clone()).into());
+            }
+        }
+        // Otherwise the record names the copies that count, and the retired ones are stale.
+        if volume.filled_record().is_none() {
+            let mut known = volume.record().map_or_else(Vec::new, |record| replicas(&record).cloned().collect());
+            let retired = volume.object.metadata.annotations.as_ref().map(conversion::retired).unwrap_or_default();
+            known.extend(retired.into_iter().filter(|it| it.is_kept).map(|it| it.replica));
+            known.retain(|replica| nodes.contains(&replica.node));
+            for replica in known {
+                if cluster.has_copy(volume.name(), &replica).await? {
+                    return Err(Refusal::NewerCopy(replica.node).into());
+                }
+            }
+            let is_image = |origin: &Origin| origin.is_image && origin.volume == volume.name();
+            if let Some(Kept { node, .. }) = cluster.find_deleted(&nodes, &is_image).await? {
+                return Err(Refusal::NewerCopy(node).into());
+            }
+        }
+        match cluster.find_deleted(&nodes, &|origin| !origin.is_image && origin.volume == volume.name()).await? {
             Some(Kept { id, node, minutes }) => Err(Refusal::DeletedSince { id, node, minutes }.into()),
             None => Ok(()),
         }
@@ -279,6 +308,11 @@ impl Run {
         if volume.is_host {
             return Box::pin(self.recover_host(volume, census, gives_up)).await;
         }
+        if let Some(record) = volume.filled_record()
+            && Box::pin(self.may_have_copy(&volume, &record, census, gives_up)).await?
+        {
+            return Ok(());
+        }
         let own = if volume.site.is_shared {
             cluster.any_node(&[&volume.site.node]).await?
         } else {
@@ -310,7 +344,7 @@ impl Run {
                 let Some(loss) = self.evidence(&own, is_present, census).loss() else {
                     return Err(Refusal::NodeSilent { node: own }.into());
                 };
-                Box::pin(self.require_no_deleted_data(&volume, census)).await?;
+                Box::pin(self.require_no_newer_data(&volume, census)).await?;
                 self.result(format!("{claim} needs its backup, because {loss}"));
                 return Box::pin(self.restore_lost(claim, is_present.then_some(own))).await;
             }
@@ -319,13 +353,37 @@ impl Run {
                 break;
             }
             if Instant::now() >= deadline {
-                Box::pin(self.require_no_deleted_data(&volume, census)).await?;
+                Box::pin(self.require_no_newer_data(&volume, census)).await?;
                 return Err(Failure::Refused(Refusal::FolderMissing { claim: claim.clone(), node: own }));
             }
             self.progress(format!("Waiting for a node that has {claim}"));
             sleep(INTERVAL).await;
         }
         Ok(())
+    }
+
+    /// Whether the volume is left to its copies. With `gives_up`, it fails while a node that may have one is merely silent.
+    async fn may_have_copy(&self, volume: &Volume, record: &Record, census: &Census, gives_up: bool) -> Outcome<bool> {
+        let mut silent = None;
+        for replica in replicas(record) {
+            let node = &replica.node;
+            match self.cluster.has_copy(volume.name(), replica).await {
+                Ok(true) => return Ok(true),
+                Ok(false) => {}
+                // A node that responds to other requests is not lost, whatever was declared.
+                Err(failure) if self.cluster.responds(node).await => return Err(failure),
+                Err(_) if gives_up && self.evidence(node, false, census).loss().is_some() => {}
+                Err(_) => silent = Some(node.clone()),
+            }
+        }
+        match silent {
+            Some(node) if gives_up => Err(Refusal::NodeSilent { node }.into()),
+            Some(node) => {
+                self.result(format!("{} stays on node {node}, which does not respond", volume.claim));
+                Ok(true)
+            }
+            None => Ok(false),
+        }
     }
 
     /// Restores a `local` or `hostPath` volume only into a folder without files.
@@ -428,18 +486,20 @@ impl Run {
     pub async fn follow_move(&self, claim: &Claim, nodes: &[String], has_named: bool) -> Outcome<bool> {
         let (cluster, claims) = (&self.cluster, std::slice::from_ref(claim));
         let volume = cluster.volume(claim)?;
-        if volume.site.is_shared || !(has_named || volume.site.folder.contains(volume.name())) {
+        // A replicated volume may have been converted back, into the folder of a new volume.
+        let is_mount = volume.filled_record().is_some();
+        if volume.site.is_shared || !(has_named || is_mount || volume.site.folder.contains(volume.name())) {
             return Ok(false);
         }
         let mut found = Vec::new();
         for node in nodes {
-            let base = match Site::new(&cluster.api, &volume.request, &cluster.class(&volume.request), node).await {
+            let new = match Site::new(&cluster.api, &volume.request, &cluster.class(&volume.request), node).await {
                 Err(ReconcileError::NotYet(_)) => continue,
-                site => site?.base,
+                site => site?,
             };
-            let place = Place { base: base.clone(), folder: volume.site.folder.clone() };
-            if cluster.inspect(node, place).await?.exists {
-                found.push((node, base));
+            let site = if is_mount { new } else { Site { folder: volume.site.folder.clone(), ..new } };
+            if (has_named || site.folder.contains(volume.name())) && cluster.inspect(node, place(&site)).await?.exists {
+                found.push((node, site));
             }
         }
         let is_outdated = |copy: &FormerCopy| {
@@ -452,7 +512,7 @@ impl Run {
         {
             return Err(Failure::Refused(Refusal::OutdatedCopy { claim: claim.clone(), node }));
         }
-        let (node, base) = match &found[..] {
+        let (node, site) = match &found[..] {
             [] => return Ok(false),
             [one] => one,
             _ => {
@@ -461,7 +521,12 @@ impl Run {
                 )));
             }
         };
-        let (target, old) = (self.target(&volume, node, Some(base)).await?, &volume.site.node);
+        let target = if volume.record().is_some() {
+            Target { site: site.clone(), path: cluster.inspect(node, place(site)).await?.path, is_in_place: false }
+        } else {
+            self.target(&volume, node, Some(&site.base)).await?
+        };
+        let old = &volume.site.node;
         self.hold(claims).await?;
         let is_lost = cluster.is_silent(old).await;
         cluster.stop(claims, is_lost.then_some(old), &|user| user.object.node.as_deref() == Some(node)).await?;

@@ -120,6 +120,18 @@ pub(crate) enum Refusal {
     NoOtherNode,
     #[error("{0}; choose another node, or pass --force")]
     NotAdmitted(String),
+    #[error(
+        "{0} is replicated: `kubectl drain` hands it over to its other copy, and `coracle volume replicate {0} --off` makes \
+         it a volume that can be moved"
+    )]
+    Replicated(Claim),
+    #[error("the present data of {claim} cannot be saved, so it is not replaced; correct that, or use --as: {cause}")]
+    NotExported { claim: Claim, cause: String },
+    #[error(
+        "node {0} has a replicated copy that may be newer than its backup; restore a later snapshot, take the files from \
+         that copy as docs/replicated-volumes.md shows, or give it up with `coracle volume restore`"
+    )]
+    NewerCopy(String),
     #[error("{0} is on a shared file system, which every node mounts")]
     Shared(Claim),
     #[error(

@@ -18,6 +18,7 @@ use crate::node::{Workspace, unexpected};
 use crate::pods::{Tie, User, claims_of, require_controllers};
 use crate::record::{Choice, Claim, GRANTS, Operation, Order, Restore, Source};
 use crate::refusal::Refusal;
+use crate::replicated::replicas;
 use crate::run::Run;
 use crate::switch::{Content, Target};
 use crate::volume::{self, SWITCHED_BY, Volume, annotation, interim_mark};
@@ -178,6 +179,10 @@ impl Run {
         for Prepared { volume, .. } in all.iter().filter(|one| is_recovery && one.volume.is_host) {
             Box::pin(self.require_no_files(volume, is_recovery)).await?;
         }
+        // A recovery has found that no copy is left.
+        for one in all.iter_mut().filter(|one| !is_recovery && one.volume.record().is_some()) {
+            one.volume = Box::pin(self.await_export(&one.volume)).await?;
+        }
         self.is_switching.store(true, Ordering::Relaxed);
         for Prepared { volume, target, content, backup, is_missing } in &all {
             Box::pin(self.switch(volume, target, content)).await?;
@@ -188,9 +193,12 @@ impl Run {
             };
             let (claim, node) = (&volume.claim, &target.site.node);
             cluster.event(claim, EventType::Normal, "Restored", format!("The volume on node {node} has {what}"));
-            let undo = format!(
-                "; the replaced data stays until `coracle volume release {claim}`, and `--undo` brings it back"
-            );
+            let undo = match volume.filled_record() {
+                Some(_) => "; its copies did not serve, so they are only kept like deleted volumes".to_owned(),
+                None => format!(
+                    "; the replaced data stays until `coracle volume release {claim}`, and `--undo` brings it back"
+                ),
+            };
             self.result(format!(
                 "{claim} on node {node} has {what}{}",
                 if *is_missing || is_recovery || is_staging(&target.site.base) { "" } else { &undo }
@@ -228,6 +236,14 @@ impl Run {
     async fn has_data(&self, volume: &Volume) -> bool {
         if volume.is_host {
             return self.cluster.examine(volume).await.is_ok_and(|folder| folder.contents == Contents::Files);
+        }
+        if let Some(record) = volume.filled_record() {
+            for replica in replicas(&record) {
+                if matches!(self.cluster.has_copy(volume.name(), replica).await, Ok(true)) {
+                    return true;
+                }
+            }
+            return false;
         }
         let own = &volume.site.node;
         let node =
@@ -278,6 +294,8 @@ impl Run {
         let target = self.target(&volume, &node, former.as_ref().map(|copy| copy.base.as_str())).await?;
         let is_missing = if volume.is_host {
             matches!(cluster.examine(&volume).await?.contents, Contents::Missing | Contents::Blank)
+        } else if volume.filled_record().is_some() {
+            false
         } else {
             (node == own.node || own.is_shared) && !cluster.inspect(&node, volume.place()).await?.exists
         };

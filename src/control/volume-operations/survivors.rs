@@ -40,8 +40,7 @@ impl Cluster {
         let mut found: Vec<(&String, DeletedVolume)> = Vec::new();
         for node in nodes {
             let all = self.deleted_volumes(node).await?;
-            found
-                .extend(all.into_iter().filter(|it| !it.origin.is_image && is_wanted(&it.origin)).map(|it| (node, it)));
+            found.extend(all.into_iter().filter(|it| is_wanted(&it.origin)).map(|it| (node, it)));
         }
         let last = found.into_iter().max_by_key(|(_, it)| it.seconds_left);
         Ok(last.map(|(node, it)| Kept {
@@ -133,7 +132,7 @@ fn is_predecessor(origin: &Origin, claim: &Claim, namespace: &str, chosen: Optio
         Some(uid) => uid == namespace || chosen.is_some_and(|backup| backup.origin.namespace == uid),
         None => chosen.is_some(),
     };
-    origin.namespace == claim.namespace && origin.claim == claim.name && is_visible
+    origin.namespace == claim.namespace && origin.claim == claim.name && is_visible && !origin.is_image
 }
 
 /// Whether pods may have used `other` with the predecessor of a claim that was `created` then. In a new namespace or cluster,

@@ -55,7 +55,7 @@ impl Target {
 }
 
 /// A name that no other folder has.
-fn aside_name(volume: &str) -> String {
+pub(crate) fn aside_name(volume: &str) -> String {
     let (volume, unique) = (volume.get(..100).unwrap_or(volume), coracle_apimachinery::names::generate(""));
     format!("{ASIDE_PREFIX}{volume}-{}-{unique}", Timestamp::now().strftime("%Y%m%dT%H%M%SZ"))
 }
@@ -67,6 +67,7 @@ impl Run {
     }
 
     /// The volume's place on a node: its own if that exists, that in `base`, or that which a new volume would get.
+    /// A replicated volume gets a folder of this operation, since its export replaces the usual one.
     pub async fn target(&self, volume: &Volume, node: &str, base: Option<&str>) -> Outcome<Target> {
         let (cluster, own) = (&self.cluster, &volume.site);
         // A half-restored group cannot be released, so repeating its restore needs room.
@@ -84,7 +85,8 @@ impl Run {
         {
             return Err(Refusal::Overlap { path: volume.path(), volume: other, is_released: false }.into());
         }
-        let present = match own.is_shared || own.node == node {
+        let has_copies = volume.record().is_some();
+        let present = match !has_copies && (own.is_shared || own.node == node) {
             true => Some(cluster.inspect(node, volume.place()).await?),
             false => None,
         };
@@ -95,7 +97,8 @@ impl Run {
             }
             None => Site::new(&cluster.api, &volume.request, &cluster.class(&volume.request), node).await?.base,
         };
-        let site = Site { node: node.to_owned(), base, ..own.clone() };
+        let folder = if has_copies { format!("{:.100}-{:.8}", volume.name(), self.uid) } else { own.folder.clone() };
+        let site = Site { node: node.to_owned(), base, folder, is_shared: own.is_shared };
         let path = cluster.inspect(node, place(&site)).await?.path;
         cluster.require_own_folder(volume.name(), node, &path)?;
         Ok(Target { is_in_place: present.is_some_and(|found| found.path == path), site, path })
@@ -244,21 +247,23 @@ impl Run {
         }
         copies.retain(|copy| !matches!(content, Content::Former(used) if used.aside == copy.aside));
         copies.extend(has_replaced.then_some(replaced));
-        let mut patch = json!({});
+        let (mut patch, current) = (json!({}), self.held(volume).await?);
         if !target.is_in_place {
             let is_same = matches!(content, Content::Prepared { is_same: true, .. });
             if is_same {
                 copies.iter_mut().for_each(|copy| copy.expires = copy.expires.map(|_| now));
             }
-            copies.push(copy_at(&volume.site, true, now.checked_add(MOVED_KEPT).ok().filter(|_| is_same)));
+            if current.filled_record().is_none() {
+                copies.push(copy_at(&volume.site, true, now.checked_add(MOVED_KEPT).ok().filter(|_| is_same)));
+            }
             let class = cluster.class(&volume.request);
             let wanted =
                 target.site.volume(&volume.request, &class, &cluster.node(node)?, &target.path, Some(volume.name()))?;
-            patch = relocation(&volume.object, &wanted);
+            patch = relocation(&current.object, &wanted);
         }
         patch["metadata"]["annotations"][FORMER_COPIES] = encode(&copies);
         patch["metadata"]["annotations"][SWITCHED_BY] = self.uid.as_str().into();
-        patch["metadata"]["resourceVersion"] = json!(self.held(volume).await?.object.metadata.resource_version);
+        patch["metadata"]["resourceVersion"] = json!(current.object.metadata.resource_version);
         cluster.api.patch(&PERSISTENT_VOLUMES, &Key::new("", volume.name()), "", PatchKind::Merge, &patch).await?;
         // The scheduler may have bound one before it saw the hold.
         for User { object, .. } in cluster.users(std::slice::from_ref(&volume.claim)) {
@@ -299,7 +304,9 @@ impl Run {
     async fn held(&self, volume: &Volume) -> Outcome<Volume> {
         let object = self.cluster.api.get(&PERSISTENT_VOLUMES, &Key::new("", volume.name())).await?;
         let now = Volume::new(object, volume.request.clone())
-            .filter(|now| now.holder() == Some(&self.name) && now.site == volume.site);
+            .filter(|now| now.holder() == Some(&self.name) && now.site == volume.site)
+            // An import begins without a change of the place.
+            .filter(|now| now.record().is_some() == volume.record().is_some());
         now.ok_or_else(|| Failure::Interrupted(format!("the volume of {} was changed meanwhile", volume.claim)))
     }
 }

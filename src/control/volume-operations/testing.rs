@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 
+use coracle_volume_types::replicated::{self, Health};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -40,6 +41,20 @@ pub fn volume(name: &str, annotations: &Value, status: &Value) -> Volume {
     let metadata = json!({"namespace": "shop", "name": name, "uid": name, "annotations": annotations});
     let claim = json!({"metadata": metadata, "spec": {"volumeName": format!("pvc-{name}")}});
     Volume::new(serde_json::from_value(object).unwrap(), serde_json::from_value(claim).unwrap()).unwrap()
+}
+
+pub const HEALTH_SINCE: &str = "2026-03-10T12:00:00Z";
+
+/// The volume of `shop/data`, with a backup and with copies on `n1` and `n2`.
+pub fn replicated(health: Health, detail: &str) -> Volume {
+    let mut volume = volume("data", &json!({}), &json!({"stored": HEALTH_SINCE}));
+    let [primary, secondary] = ["n1", "n2"].map(|node| json!({"node": node, "id": node}));
+    let record = json!({"serial": 1, "incarnation": 0, "primary": primary, "secondary": secondary, "standing": "both", "bytes": 1});
+    let status = json!({"health": health, "since": HEALTH_SINCE, "detail": detail});
+    let added = [(replicated::COPIES, json!(2)), (replicated::RECORD, record), (replicated::STATUS, status)];
+    let annotations = volume.object.metadata.annotations.get_or_insert_default();
+    annotations.extend(added.map(|(key, value)| (key.to_owned(), value.to_string())));
+    volume
 }
 
 pub fn claim() -> Claim {

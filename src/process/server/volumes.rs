@@ -29,6 +29,9 @@ const RECOVERY: &str = "server/volume-recovery.json";
 /// Seconds after the first start of a restored cluster in which its recovery may still begin.
 const RECOVERY_WINDOW: i64 = 3600;
 
+/// The first cluster version with replicated volumes. An earlier leader would take their mounts for folders.
+const REPLICATION_VERSION: u32 = 6;
+
 /// What the operations and their findings need.
 #[derive(Clone)]
 pub(crate) struct Volumes {
@@ -51,6 +54,10 @@ pub fn check(settings: &Settings) -> anyhow::Result<()> {
     } else {
         Ok(())
     }
+}
+
+pub(crate) fn allows_replication(node: &coracle_raft::Node) -> bool {
+    coracle_upgrade::cluster_version::current(node).is_ok_and(|version| version >= REPLICATION_VERSION)
 }
 
 /// Whether this repeats a restore on a new machine, which no start has followed.
@@ -103,13 +110,12 @@ impl Volumes {
     }
 
     pub(crate) async fn write_metrics(&self, text: &mut Text) {
-        if !self.settings.is_enabled() {
-            return;
-        }
         let this = self.clone();
         let own = coracle_tasks::spawn_blocking(move || {
             let mut text = Text::default();
-            this.snapshot(false).ok().flatten().inspect(|snapshot| snapshot.write_metrics(&mut text));
+            if this.settings.is_enabled() || inventory::has_replicated(&scanner(&this.cluster)).unwrap_or(false) {
+                this.snapshot(false).ok().flatten().inspect(|snapshot| snapshot.write_metrics(&mut text));
+            }
             text.finish()
         });
         text.append(&own.await.unwrap_or_default());
@@ -122,11 +128,11 @@ impl Volumes {
         Ok(Coverage::of(&inventory::claims(&scan, "")?, state.as_ref(), self.settings.is_enabled()))
     }
 
-    /// `None` in a cluster that has never had an operation.
+    /// `None` in a cluster that has never had an operation, and has no replicated volume.
     fn snapshot(&self, needs_nodes: bool) -> Result<Option<Snapshot<'_>>, ObjectError> {
         let scan = scanner(&self.cluster);
         let records = inventory::records(&scan)?;
-        if !records.exist && !self.settings.is_enabled() {
+        if !records.exist && !self.settings.is_enabled() && !inventory::has_replicated(&scan)? {
             return Ok(None);
         }
         let Claims { volumes, skipped } = inventory::claims(&scan, "")?;
@@ -180,6 +186,14 @@ impl Host for Volumes {
 
     fn is_disk_absent(&self, folder: &str) -> bool {
         coracle_backup::offsite::is_disk_absent(Path::new(folder))
+    }
+
+    fn voters(&self) -> usize {
+        self.cluster.node.members().iter().filter(|member| !member.learner).count()
+    }
+
+    fn allows_replication(&self) -> bool {
+        allows_replication(&self.cluster.node)
     }
 
     fn forget_recovery(&self) {
