@@ -86,8 +86,13 @@ fields! {
         values: List<Text>,
     }
 
+    struct ClassParameters {
+        copies: Option<Text>,
+    }
+
     struct StorageClass {
         metadata: Metadata,
+        parameters: ClassParameters,
         provisioner: Text,
         volume_binding_mode: Text,
     }

@@ -17,6 +17,7 @@ type Classes<'a> = HashMap<&'a str, &'a StorageClass>;
 
 /// The provisioner of a class whose volumes are created by hand.
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
+const LOCAL_PROVISIONER: &str = "rancher.io/local-path";
 const CREATE_VOLUME: &str = "create a PersistentVolume with the claim's class, size, access modes and volumeMode";
 
 pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
@@ -135,6 +136,11 @@ fn pending<'a>(cluster: &Cluster<'a>, claim: &'a Claim, classes: &Classes<'a>) -
         return (!may_wait).then(|| fault(Code::ClaimPending, &why, CREATE_VOLUME));
     }
     if let Some(message) = warning {
+        if class.is_some_and(|class| class.parameters.copies.is_some() && &*class.provisioner == LOCAL_PROVISIONER) {
+            let remedy =
+                "remove that cause, after which the volume is created, or recreate the claim with another class";
+            return Some(fault(Code::VolumeNotReplicated, message, remedy));
+        }
         let remedy = match claim.spec.data_source_ref {
             Some(_) => {
                 "remove that cause, after which the copy is retried, or recreate the claim with another dataSource or size"

@@ -47,6 +47,10 @@ pub(super) fn examine<'a>(subject: &Subject<'_, 'a>, faults: &mut Faults<'a>) ->
         return is_ignored.then(|| faults.add(subject.to_edit(Code::Unschedulable, what, remedy)));
     };
     let message = &*refusal.message;
+    // Nothing is wrong with the pod, and an operation that cannot end has a finding of its own.
+    if message.contains("is being restored, moved or converted") {
+        return None;
+    }
     let only = only_node(subject);
     let is_of_node = |fault: &FaultId| matches!(faults.get(*fault).code, Code::NodeUnreachable | Code::NodeNotReady);
     let is_tainted = |fault: &FaultId| is_of_node(fault) || message.contains("untolerated taint");

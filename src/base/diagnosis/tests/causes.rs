@@ -66,6 +66,23 @@ fn a_class_without_provisioner_needs_a_volume_once_a_pod_waits() {
 }
 
 #[test]
+fn a_claim_that_waits_for_replication_names_the_cause() {
+    let class = json!({"provisioner": "rancher.io/local-path", "parameters": {"copies": "2"}});
+    check(&["volume-not-replicated PersistentVolumeClaim/data"], "three voters", |it| {
+        claim(it, "ReadWriteOnce", "1Gi").set(StorageClass, "manual", class.clone());
+        it.warn("data", "ProvisioningFailed", "replication needs three voters")
+    });
+}
+
+#[test]
+fn a_pod_whose_volume_is_being_converted_is_not_to_be_edited() {
+    let mut world = World::shop();
+    waiting(&mut world, "persistentvolumeclaim \"data\" is being restored, moved or converted");
+    world.set(PersistentVolumeClaim, "data", json!({"status": {"phase": "Bound"}}));
+    assert_eq!(world.found(), [""; 0]);
+}
+
+#[test]
 fn a_claim_that_is_being_cloned_leaves_its_workload_pending() {
     let mut world = World::shop();
     let cloning = |age| json!({"metadata": {"creationTimestamp": ago(3000)}, "involvedObject": {"uid": "data"}, "type": "Normal", "reason": "Cloning", "lastTimestamp": ago(age)});
