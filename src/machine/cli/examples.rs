@@ -68,6 +68,7 @@ volume restore shop/data --at 2026-01-31
 volume restore shop/data --as trial
 volume move shop/data --to node-2
 volume move --from old-node
+volume replicate shop/data
 migrate --check
 migrate
 migrate --revert

@@ -9,8 +9,10 @@ use coracle_apimachinery::json;
 use coracle_apimachinery::selector::{self, Labels};
 use coracle_controllers::local_path::Site;
 use coracle_volume_operations::record::{NAMESPACE, Operation, Order, Restore};
+use coracle_volume_operations::replicated::{self, replicas};
 use coracle_volume_operations::volume::former_copies;
-use coracle_volume_types::ASIDE_PREFIX;
+use coracle_volume_types::replicated::{Health, Record, Standing};
+use coracle_volume_types::{ASIDE_PREFIX, conversion};
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod};
 
 use super::cluster::{self, Cluster, ELECTION_TIMEOUT};
@@ -62,9 +64,13 @@ impl EphemeralClaims {
 struct Obstacles {
     operations: Vec<String>,
     volumes: Vec<String>,
+    /// The replicated volumes whose copy on the node may be their only current one.
+    last_copies: Vec<String>,
     former_copies: Vec<String>,
     /// The names of the directories of ephemeral volumes and former copies.
     expendable_folders: BTreeSet<String>,
+    /// The IDs of the replicated copies that a volume accounts for. Each ends the name of a directory.
+    replica_ids: BTreeSet<String>,
 }
 
 impl Obstacles {
@@ -87,11 +93,19 @@ impl Obstacles {
     }
 
     fn note(&mut self, volume: &PersistentVolume, cluster: &Cluster, node: &str, ephemeral: &EphemeralClaims) {
-        if is_stranded(volume, cluster, node) && !ephemeral.include(volume) {
+        let record = replicated::record(volume).filter(|record| record.seed.is_none());
+        let health = replicated::status(volume).map(|status| status.health);
+        if record.as_ref().is_some_and(|record| is_needed(record, health, node)) && !ephemeral.include(volume) {
+            self.last_copies.push(describe(volume));
+        } else if record.is_none() && is_stranded(volume, cluster, node) && !ephemeral.include(volume) {
             self.volumes.push(describe(volume));
         } else if has_kept_copy(volume, node) {
             self.former_copies.push(describe(volume));
         }
+        let current = replicated::record(volume).map(|record| Vec::from_iter(replicas(&record).cloned()));
+        let retired = volume.metadata.annotations.iter().flat_map(conversion::retired).map(|it| it.replica);
+        let known = current.into_iter().flatten().chain(retired);
+        self.replica_ids.extend(known.filter(|replica| replica.node == node).map(|replica| replica.id));
         if ephemeral.include(volume) {
             self.expendable_folders.extend(Site::of(volume).map(|site| site.folder));
         }
@@ -104,7 +118,10 @@ impl Obstacles {
     /// Other hidden directories than former copies hold deleted volumes and temporary copies.
     fn is_expendable(&self, path: &str) -> bool {
         let name = path.rsplit_once('/').map_or(path, |(_, name)| name);
-        self.expendable_folders.contains(name) || (name.starts_with('.') && !name.starts_with(ASIDE_PREFIX))
+        let is_replica = name.rsplit_once('_').is_some_and(|(_, id)| self.replica_ids.contains(id));
+        is_replica
+            || self.expendable_folders.contains(name)
+            || (name.starts_with('.') && !name.starts_with(ASIDE_PREFIX))
     }
 }
 
@@ -126,6 +143,11 @@ pub fn require_none(
         found.volumes.is_empty(),
         "only {node} has these volumes; delete them, or run `coracle volume move --from {node}`:\n{}",
         found.volumes.join("\n")
+    );
+    ensure!(
+        found.last_copies.is_empty(),
+        "{node} may have the only current copy of these volumes; wait until `coracle volume ls` shows them as replicated:\n{}",
+        found.last_copies.join("\n")
     );
     ensure!(
         found.former_copies.is_empty(),
@@ -169,6 +191,14 @@ fn is_stranded(volume: &PersistentVolume, cluster: &Cluster, node: &str) -> bool
     let is_shared = others.any(|(name, other)| selector::node::matches(affinity, name, &other.labels));
     // The data of a local volume is on one disk, whichever nodes its affinity admits.
     (!is_shared || spec.local.is_some()) && selector::node::matches(affinity, node, labels)
+}
+
+/// Whether a replicated volume could lose writes with the node.
+fn is_needed(record: &Record, health: Option<Health>, node: &str) -> bool {
+    let has_current_primary = record.standing != Standing::Void
+        && matches!(health, Some(Health::Replicated | Health::Resyncing | Health::OneCopy | Health::Unobserved));
+    let has_successor = record.primary.node != node || record.standing == Standing::Both;
+    replicas(record).any(|replica| replica.node == node) && !(has_current_primary && has_successor)
 }
 
 /// The source of a move does not count, because it would expire anyway. A volume without an affinity is on shared storage.
@@ -234,6 +264,21 @@ mod tests {
         assert!(is_obstacle(&[("Pod", "elsewhere")], "Delete"));
         assert!(is_obstacle(&[("Pod", "here"), ("StatefulSet", "set")], "Delete"));
         assert!(is_obstacle(&[], "Delete"));
+    }
+
+    #[test]
+    fn a_replicated_copy_is_dispensable_only_beside_a_current_one() {
+        let needed = |standing: &str, health| {
+            let [primary, secondary] = ["a1", "a2"].map(|node| serde_json::json!({"node": node, "id": node}));
+            let record = serde_json::json!({
+                "serial": 1, "incarnation": 1, "primary": primary, "secondary": secondary, "standing": standing, "bytes": 1,
+            });
+            let record: Record = serde_json::from_value(record).unwrap();
+            ["a1", "a2", "a3"].map(|node| is_needed(&record, Some(health), node))
+        };
+        assert_eq!(needed("both", Health::Replicated), [false, false, false]);
+        assert_eq!(needed("joining", Health::Resyncing), [true, false, false]);
+        assert_eq!(needed("both", Health::Undecided), [true, true, false]);
     }
 
     #[test]

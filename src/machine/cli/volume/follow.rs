@@ -21,7 +21,7 @@ use crate::cli::terminal;
 
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
 /// An operation outlasts the restart of a server.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// An operation that no leader has begun must not start long after its command has ended.
 const PICKUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Without a terminal, progress within one step is printed this seldom.

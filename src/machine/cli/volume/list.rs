@@ -7,9 +7,11 @@ use coracle_common::evidence::{self, Evidence};
 use coracle_volume_operations::catalog::Backup;
 use coracle_volume_operations::inventory::{self, Claims};
 use coracle_volume_operations::record::{Claim, Operation, Order, Phase};
+use coracle_volume_operations::replicated::{describe, replicas};
 use coracle_volume_operations::skipped::Skipped;
 use coracle_volume_operations::unclaimed::Group;
 use coracle_volume_operations::volume::{FormerCopy, Outcome, Volume};
+use coracle_volume_types::replicated::Status;
 use http::Method;
 use jiff::Timestamp;
 use serde::Serialize;
@@ -48,6 +50,9 @@ struct Row {
     state: Option<Outcome>,
     message: String,
     former_copies: Vec<FormerCopy>,
+    /// The nodes of its replicated copies, the primary first.
+    copies: Vec<String>,
+    replication: Option<Status>,
 }
 
 impl Row {
@@ -70,7 +75,21 @@ impl Row {
             state: status.outcome,
             message: status.message,
             former_copies: volume.former_copies(),
+            copies: volume.record().iter().flat_map(replicas).map(|replica| replica.node.clone()).collect(),
+            replication: volume.replication(),
         }
+    }
+
+    /// `None` unless it has or awaits copies.
+    fn replication_cells(&self) -> Option<[String; 5]> {
+        let (Claim { namespace, name }, status) = (self.claim.clone(), self.replication.as_ref()?);
+        Some([
+            namespace,
+            name,
+            or_dash(self.copies.join(",")),
+            describe(status.health).to_owned(),
+            or_dash(status.detail.clone()),
+        ])
     }
 
     fn cells(&self) -> [String; 8] {
@@ -78,7 +97,6 @@ impl Row {
             self.last_backup.map(|time| format!("{} ago", age(Timestamp::now().duration_since(time).as_secs().max(0))));
         let state = if self.opted_out { "not backed up" } else { self.state.map_or("-", Outcome::as_str) };
         let copies = self.former_copies.iter().map(|copy| copy.node.as_str()).collect::<Vec<_>>().join(",");
-        let or_dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
         let Claim { namespace, name } = self.claim.clone();
         let unmeasured = if self.exists == Some(false) { "missing" } else { "unknown" };
         let used = self.used.map_or_else(|| unmeasured.to_owned(), quantity);
@@ -106,7 +124,7 @@ impl Session {
     }
 
     /// What the nodes report now. A failure is a warning, because a listing is of use without it.
-    fn evidence(&self) -> Evidence {
+    pub(super) fn evidence(&self) -> Evidence {
         let received = self.client.call(Method::GET, evidence::PATH, &());
         received.unwrap_or_else(|error| {
             eprintln!("Warning: the sizes are unknown: {}", terminal::escape(format!("{error:#}")));
@@ -132,6 +150,11 @@ impl Session {
         }
         let rows: Vec<_> = overview.volumes.iter().map(Row::cells).collect();
         print_table(["NAMESPACE", "CLAIM", "NODE", "USED", "CAPACITY", "LAST BACKUP", "STATE", "FORMER COPIES"], &rows);
+        let rows: Vec<_> = overview.volumes.iter().filter_map(Row::replication_cells).collect();
+        if !rows.is_empty() {
+            print_line("");
+            print_table(["NAMESPACE", "CLAIM", "COPIES", "HEALTH", "DETAIL"], &rows);
+        }
         for row in overview.volumes.iter().filter(|row| !row.message.is_empty() && !row.opted_out) {
             print_line(format_args!("{}: {}", row.claim, row.message));
         }
@@ -166,8 +189,12 @@ impl Session {
     }
 }
 
+fn or_dash(text: String) -> String {
+    if text.is_empty() { "-".to_owned() } else { text }
+}
+
 /// In the units in which claims are written.
-fn quantity(bytes: u64) -> String {
+pub(super) fn quantity(bytes: u64) -> String {
     let power = bytes.max(1).ilog2() / 10;
     let number = format!("{:.1}", bytes as f64 / (1_u64 << (10 * power)) as f64);
     let unit = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"][power as usize];

@@ -3,6 +3,7 @@
 mod deleted;
 mod follow;
 mod list;
+mod replicate;
 mod unclaimed;
 
 use std::process::ExitCode;
@@ -74,6 +75,30 @@ enum VolumeCommand {
         /// Also delete pods without a controller, and move to a node that does not admit the pods
         #[arg(long)]
         force: bool,
+    },
+    /// Keep the data of a claim in copies on two nodes; its pods stop until the data is copied
+    Replicate {
+        /// Claim to convert
+        #[arg(value_name = "CLAIM")]
+        claim: String,
+        /// Convert it back to a directory on one node
+        #[arg(long)]
+        off: bool,
+        /// Convert without prompting; the prompt appears only on a terminal
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Continue a replicated volume with a copy that may lack writes
+    Promote {
+        /// Claim that awaits the decision
+        #[arg(value_name = "CLAIM")]
+        claim: String,
+        /// Node whose copy to use
+        #[arg(long, value_name = "NODE")]
+        node: String,
+        /// Do not ask for confirmation; required without a terminal
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Delete the data that restores and moves have replaced
     Release {
@@ -162,7 +187,8 @@ struct RestoreArgs {
 pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
     let namespace =
         args.namespace.as_deref().map(|name| checked("namespace", name, names::dns1123_label)).transpose()?;
-    let named = |texts: &[String]| claims(texts, namespace.unwrap_or("default"));
+    let own_namespace = namespace.unwrap_or("default");
+    let named = |texts: &[String]| claims(texts, own_namespace);
     let is_global = matches!(
         args.command,
         VolumeCommand::Check { .. }
@@ -215,6 +241,12 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
         VolumeCommand::Move { claims, from, to, force } => {
             ensure!(from.is_none() || from != to, "--from and --to name the same node");
             Order::Move { claims: named(&claims)?, from, to, force }
+        }
+        VolumeCommand::Replicate { claim: text, off, yes } => {
+            return done(args.output, &session.replicate(&claim(&text, own_namespace)?, !off, yes)?);
+        }
+        VolumeCommand::Promote { claim: text, node, yes } => {
+            return done(args.output, &session.promote(&claim(&text, own_namespace)?, &node, yes)?);
         }
         VolumeCommand::Deleted(command) => return command.run(&args.instance, namespace, args.output),
         VolumeCommand::Release { claims, yes } => {
@@ -306,16 +338,20 @@ fn checked<'a>(what: &str, name: &'a str, rule: fn(&str) -> Vec<String>) -> anyh
     rule(name).first().map_or(Ok(name), |fault| bail!("{what} {name:?}: {fault}"))
 }
 
+fn claim(text: &str, namespace: &str) -> anyhow::Result<Claim> {
+    let (own, name) = match text.split_once('/') {
+        Some(("pvc" | "persistentvolumeclaim" | "persistentvolumeclaims", name)) => (namespace, name),
+        parts => parts.unwrap_or((namespace, text)),
+    };
+    let namespace = checked("namespace", own, names::dns1123_label)?.to_owned();
+    Ok(Claim { namespace, name: checked("claim", name, names::dns1123_subdomain)?.to_owned() })
+}
+
 /// Without repetitions.
 fn claims(texts: &[String], namespace: &str) -> anyhow::Result<Vec<Claim>> {
     let mut all = Vec::new();
     for text in texts {
-        let (own, name) = match text.split_once('/') {
-            Some(("pvc" | "persistentvolumeclaim" | "persistentvolumeclaims", name)) => (namespace, name),
-            parts => parts.unwrap_or((namespace, text)),
-        };
-        let namespace = checked("namespace", own, names::dns1123_label)?.to_owned();
-        let claim = Claim { namespace, name: checked("claim", name, names::dns1123_subdomain)?.to_owned() };
+        let claim = claim(text, namespace)?;
         if !all.contains(&claim) {
             all.push(claim);
         }
