@@ -121,6 +121,31 @@ export function backupOf({ metadata }) {
   return { isOff, time, problem: isSound ? undefined : "unknown" };
 }
 
+/** @type {Map<unknown, State>} */
+const REPLICATION = new Map([
+  ["replicated", { tone: "good", text: "Replicated" }],
+  ["converting", { tone: "warn", text: "Converting" }],
+  ["resyncing", { tone: "warn", text: "Resyncing" }],
+  ["oneCopy", { tone: "warn", text: "One copy" }],
+  ["unobserved", { tone: "warn", text: "Unobserved" }],
+  ["interrupted", { tone: "bad", text: "Interrupted" }],
+  ["undecided", { tone: "bad", text: "Undecided" }],
+]);
+
+/** The nodes of a volume's copies, the primary first, and its health if it is replicated. @param {Item} volume @returns {{nodes: string[], health?: State, detail: string}} */
+export function replicationOf({ metadata }) {
+  /** @param {string} key @returns {Json} */
+  const read = (key) => {
+    try {
+      return JSON.parse(metadata.annotations?.[key] ?? "{}") ?? {};
+    } catch {
+      return {};
+    }
+  };
+  const [{ primary, secondary }, { health, detail }] = [read("coracle.io/replication"), read("coracle.io/replication-status")];
+  return { nodes: [primary, secondary].filter(Boolean).map(({ node }) => toText(node)), health: REPLICATION.get(health), detail: toText(detail) };
+}
+
 /** Sorts the worst first. @param {Tone | undefined} tone */
 export const severity = (tone) => ["bad", "warn", "good", "idle"].indexOf(tone ?? "idle");
 

@@ -2,6 +2,7 @@
 
 import { query, request } from "./api.js";
 import { entries } from "./format.js";
+import { replicationOf } from "./health.js";
 import { apiPath, builtIn } from "./kinds.js";
 import { holds } from "./labels.js";
 
@@ -28,7 +29,12 @@ export async function otherNodes(node) {
 /** The node selector that a claim's volume requires, if any. @param {string | undefined} namespace @param {string} claim */
 async function affinityOf(namespace, claim) {
   const { volumeName } = (await request(apiPath(builtIn("persistentvolumeclaims"), namespace, claim))).spec;
-  return volumeName && (await request(apiPath(builtIn("persistentvolumes"), "", volumeName))).spec.nodeAffinity?.required;
+  if (!volumeName) return undefined;
+  const volume = await request(apiPath(builtIn("persistentvolumes"), "", volumeName));
+  const { nodes, health } = replicationOf(volume);
+  // A drain hands a volume with two current copies over to the other one.
+  if (health?.tone === "good") return { nodeSelectorTerms: [{ matchFields: [{ key: "metadata.name", operator: "In", values: nodes }] }] };
+  return volume.spec.nodeAffinity?.required;
 }
 
 /** @param {Item} node */

@@ -1,8 +1,9 @@
 // The first tab of an object: its main fields, conditions, related objects and events.
 
+import { can } from "../lib/access.js";
 import { h, patch, repeat, throttle } from "../lib/dom.js";
 import { bytes, entries, selectorText, toText } from "../lib/format.js";
-import { backupOf, conditionTone, containersOf, podSelector, statusOf, toneOf } from "../lib/health.js";
+import { backupOf, conditionTone, containersOf, podSelector, replicationOf, statusOf, toneOf } from "../lib/health.js";
 import { builtIn } from "../lib/kinds.js";
 import { Live } from "../lib/live.js";
 import { conceal, decode, isSecret, LAST_APPLIED } from "../lib/secrets.js";
@@ -82,6 +83,13 @@ function summaryCard(kind, object, owners) {
   ]));
 }
 
+/** @param {Item} volume */
+function replicationCard(volume) {
+  const { nodes, health, detail } = replicationOf(volume);
+  const [primary, secondary] = nodes.map((name) => link({ kind: "Node", name }, undefined));
+  return health && card("Replication", facts([["Health", state(health.tone, health.text)], ["Detail", detail], ["Primary copy", primary], ["Second copy", secondary]]));
+}
+
 /** @param {Item} pod */
 function containerCard(pod) {
   const row = (/** @type {Json} */ { name, image, resources }) => {
@@ -138,6 +146,9 @@ export function detailsTab(subject) {
   const revealed = new Set();
   let owners = subject.object.metadata.ownerReferences ?? [];
 
+  /** That of a claim. @type {Live | undefined} */
+  let volume;
+
   const draw = throttle(200, () => {
     const { object } = subject;
     // Nodes name themselves in events, without their UID.
@@ -147,6 +158,7 @@ export function detailsTab(subject) {
       content,
       summaryCard(kind, object, owners),
       measured && card("Usage", facts(meters(object, measured))),
+      kind.id === "persistentvolumes" ? replicationCard(object) : volume?.list[0] && replicationCard(volume.list[0]),
       kind.id === "pods" && containerCard(object),
       ["secrets", "configmaps"].includes(kind.id) && dataCard(object, revealed, draw),
       rulesCard(kind, object),
@@ -167,6 +179,12 @@ export function detailsTab(subject) {
     owners = found;
     draw();
   });
+  const volumeName = kind.id === "persistentvolumeclaims" && subject.object.spec.volumeName;
+  if (volumeName) {
+    can("list", builtIn("persistentvolumes"), undefined).then((isAllowed) => {
+      if (isAllowed) volume = new Live(builtIn("persistentvolumes"), { name: volumeName }, signal, draw);
+    });
+  }
   subject.observe(draw);
   // Ages advance.
   repeat(5000, signal, draw);
