@@ -46,6 +46,7 @@ fn release_memory() {
 }
 
 fn main() -> ExitCode {
+    coracle_replicas::main_if_requested();
     coracle_ingress::process::main_if_requested(release_memory);
     coracle_tasks::memory::set_release(release_memory);
     coracle::cli::main()

@@ -232,7 +232,10 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     evidence.extend(coracle_kubelet::evidence::sources(&context));
     let service =
         NodeService::new(context.clone(), statuses.clone(), usage, announcer, metrics, network.clone(), evidence);
-    let service = LinkService::new(service, relay_client);
+    let replicas = crate::replication::start(&context, &network).await;
+    let ports = Task::VolumePlugins.until(&shutdown).about("replicas").may_return();
+    tasks.spawn(ports.run(replicas.clone(), coracle_replicas::Replicas::close_unused_ports));
+    let service = LinkService::new(service, replicas, relay_client);
     if let Some(link) = link {
         let state = (link, service.clone(), shutdown.clone());
         tasks.spawn(

@@ -11,6 +11,7 @@
 //! | [`malloc`] | settings of glibc's allocator |
 //! | [`ntp`] | whether the system clock is synchronized |
 //! | [`quarantine`] | sets up the quarantine of objects that crash the process |
+//! | [`replication`] | the routes and the shutdown of the copies of replicated volumes |
 //! | [`servers`] | the agent's connections to the servers |
 //! | `startup` | reports a failed start as NotReady, and retries |
 
@@ -22,6 +23,7 @@ pub mod machine_check;
 pub mod malloc;
 pub mod ntp;
 pub mod quarantine;
+pub mod replication;
 pub mod servers;
 mod startup;
 

@@ -231,7 +231,7 @@ impl Holder {
         let data_dir = self.data_dir.clone();
         let stopped = coracle_tasks::spawn_blocking(move || {
             let external = crate::cri::leave::purge(&Instance::of(&data_dir), &data_dir.join("agent"));
-            coracle_kubelet::shutdown::request::stop_pods(&data_dir).and(external.map_err(std::io::Error::other))
+            crate::replication::stop_pods_and_copies(&data_dir).and(external.map_err(std::io::Error::other))
         });
         if let Ok(Err(error)) = stopped.await {
             tracing::error!(error = explain(&error), "failed to stop the pods of a node that another machine runs");

@@ -12,6 +12,7 @@ use coracle_http::progress::Progress;
 use coracle_kubelet::server::{Body, IngressMetrics, NodeService, answer};
 use coracle_relay::transport::Relay;
 use coracle_relay::{Client, Connector};
+use coracle_replicas::Replicas;
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -19,10 +20,11 @@ use hyper::body::Incoming;
 use super::dial::Protocol;
 use super::{NodeIdentity, Servers};
 
-/// What servers request of a node: the kubelet's service, and invitations to their hubs.
+/// What servers request of a node: the kubelet's service, its copies of volumes, and invitations to their hubs.
 #[derive(Clone)]
 pub struct LinkService {
     kubelet: NodeService,
+    replicas: Replicas,
     client: Option<Arc<Client>>,
     /// The server at the other end, unless it is in this process. An invitation cannot name another one.
     server: Option<String>,
@@ -30,8 +32,8 @@ pub struct LinkService {
 
 impl LinkService {
     /// The service for the server in this process.
-    pub(crate) fn new(kubelet: NodeService, client: Option<Arc<Client>>) -> Self {
-        Self { kubelet, client, server: None }
+    pub(crate) fn new(kubelet: NodeService, replicas: Replicas, client: Option<Arc<Client>>) -> Self {
+        Self { kubelet, replicas, client, server: None }
     }
 
     /// The service for the tunnel to `server`.
@@ -57,6 +59,10 @@ impl tower::Service<Request<Incoming>> for LinkService {
         {
             client.accept_invitation(&server);
             return Box::pin(std::future::ready(Ok(answer(StatusCode::ACCEPTED, "text/plain", ""))));
+        }
+        if request.uri().path().starts_with(routes::NODE_REPLICAS.prefix()) {
+            let replicas = self.replicas.clone();
+            return Box::pin(async move { Ok(crate::replication::respond(replicas, request).await) });
         }
         self.kubelet.call(request)
     }

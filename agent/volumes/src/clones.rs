@@ -106,7 +106,8 @@ pub async fn request(host: &VolumeHost, node: Node, query: &Query) -> Result<Res
     let text = |key| query.get(key).unwrap_or_default().to_owned();
     let users = Users { namespace: text("namespace"), claims: vec![text("claim")], uids: Vec::new() };
     let state = State { phase: Phase::Copying { percent: 0 }, requested: Instant::now(), is_cancelled: false };
-    let (place, bytes) = (local_path::locate(host, "custom", query)?, local_path::requested_bytes(query)?.get());
+    let (place, bytes) =
+        (local_path::locate(host, "custom", query)?.for_copy(host), local_path::requested_bytes(query)?.get());
     let source = super::k3s_paths::resolve(host, text("source"))?.into();
     let job = Job { volume: text("volume"), source, users, place, bytes, state: Mutex::new(state) };
     let (clones, is_commit) = (host.clones.clone(), query.is_set("commit"));

@@ -58,6 +58,11 @@ pub enum Failure {
          or enlarge the disk"
     )]
     NoRoom { needed: u64, spare: u64, unit: &'static str },
+    #[error(
+        "the folder holds {} MiB in {} files, but the volume has room for {} MiB and {inodes} files: enlarge the claim",
+        size.read.div_ceil(1 << 20), size.entries, bytes >> 20
+    )]
+    TooLarge { size: Progress, bytes: u64, inodes: u64 },
     #[error("a consistent copy would pause the volume's pods for more than {} s: stop them until it is made", PAUSE_MAX.as_secs())]
     TooSlow,
     #[error("pods of the volume were starting or stopping during each attempt to pause them")]
@@ -110,7 +115,7 @@ impl Node {
         self.grant(target, bytes, false).map(drop)
     }
 
-    fn grant(&self, target: &Path, bytes: u64, is_paused: bool) -> Result<Grant, Failure> {
+    pub(crate) fn grant(&self, target: &Path, bytes: u64, is_paused: bool) -> Result<Grant, Failure> {
         let folder = target.with_file_name("");
         let (kept_bytes, kept_inodes) = (self.reserve)(&usage::of_file_system(&folder)?);
         let needed = Amount { bytes: bytes.saturating_add(2 * ROOM_STEP.0), inodes: 2 * ROOM_STEP.1 };
@@ -321,12 +326,15 @@ impl<'a> Pace<'a> {
 }
 
 /// Makes a copy durable.
-pub(crate) fn sync(folder: &Path) -> Result<(), VolumeError> {
+///
+/// # Errors
+/// Its file system has failed to write something.
+pub fn sync(folder: &Path) -> Result<(), VolumeError> {
     File::open(folder).and_then(|folder| Ok(nix::unistd::syncfs(folder)?)).map_err(VolumeError::io("sync", folder))
 }
 
 /// An estimate of the work to copy a folder without some parts. A file with several names is read once.
-fn size(folder: &Path, left_out: &[RestingPart]) -> Progress {
+pub(crate) fn size(folder: &Path, left_out: &[RestingPart]) -> Progress {
     let mut total = Progress::default();
     // A folder that moves ends the walk; the room is still checked for each block.
     let _ = tree::walk(&folder.join("."), |folder, name| {

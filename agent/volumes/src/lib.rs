@@ -23,6 +23,7 @@
 //! | [`local_path`] | folders of the storage class `local-path`, made and removed for its provisioner |
 //! | [`clones`] | such folders that begin as a copy of another |
 //! | [`workspace`] | their backups, restores and moves |
+//! | [`replicated`] | the mounts of replicated volumes, and their conversion from and to such folders |
 //! | [`deleted`] | their data for a day after their deletion |
 //! | [`hidden`] | the folders in which copies grow |
 //! | [`consistent_copy`], [`pauses`] | the copy of a folder in use, and the pause of its pods |
@@ -78,6 +79,7 @@ pub mod pod_volumes;
 pub mod projection;
 pub mod reads;
 pub mod record;
+pub mod replicated;
 pub mod sizes;
 pub mod subpath;
 pub mod token;

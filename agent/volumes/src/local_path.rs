@@ -25,6 +25,7 @@ use super::{Usage, VolumeError, deleted, remove_folder, usage};
 pub async fn provision(host: &VolumeHost, name: &str, query: &Query) -> Result<Value, VolumeError> {
     let (place, bytes, expand) = (locate(host, name, query)?, requested_bytes(query)?, query.is_set("expand"));
     host.exclusively(&place.folder.clone(), move || {
+        place.require_plain()?;
         let path = place.path()?;
         if !expand {
             make(&place)?;
@@ -62,9 +63,8 @@ pub async fn remove(host: &VolumeHost, name: &str, query: &Query) -> Result<Remo
     let origin = origin.map_err(|error| VolumeError::Invalid(format!("{KEEP}: {error}")))?;
     host.exclusively(&place.folder.clone(), move || {
         let path = place.path()?;
-        if let Some(uid) = users(&own.pods_dir, &path).first() {
-            return Err(VolumeError::Invalid(format!("{} is still in use by the pod with uid {uid}", path.display())));
-        }
+        place.require_plain()?;
+        require_unused(&own.pods_dir, &path)?;
         let fate = match origin {
             Some(origin) => own.deleted.keep(&place.base, &path, origin)?,
             None => Fate::NotRequested,
@@ -124,6 +124,7 @@ impl Place {
 
     /// Returns the path of the volume.
     pub fn make_parent(&self) -> Result<PathBuf, VolumeError> {
+        self.require_plain()?;
         self.make_base()?;
         let path = self.path()?;
         let parent = path.with_file_name("");
@@ -175,6 +176,11 @@ fn make(place: &Place) -> Result<PathBuf, VolumeError> {
 
 pub(crate) fn share(path: &Path) -> Result<(), VolumeError> {
     fs::set_permissions(path, Permissions::from_mode(0o777)).map_err(VolumeError::io("chmod", path))
+}
+
+pub(crate) fn require_unused(pods: &Path, path: &Path) -> Result<(), VolumeError> {
+    let Some(uid) = users(pods, path).into_iter().next() else { return Ok(()) };
+    Err(VolumeError::Invalid(format!("{} is still in use by the pod with uid {uid}", path.display())))
 }
 
 /// The sorted uids of the pods on this node that have the folder mounted: one may be gone from the API and still be stopping here.

@@ -26,7 +26,7 @@ use super::persistent::{self, Use};
 use super::projection::Projection;
 use super::record::{self, Record};
 use super::token::Tokens;
-use super::{Mounted, PARALLEL, VolumeError, ownership, remove_folder, views};
+use super::{Mounted, PARALLEL, VolumeError, ownership, remove_folder, replicated, views};
 use crate::env_file;
 use crate::memory_share::Holding;
 use crate::metrics;
@@ -188,7 +188,10 @@ impl PodVolumes {
         while let Some((name, result)) = slow.next().await {
             failures.extend(self.finish(name, result));
         }
-        if host.has_views && failures.is_empty() && self.viewed != Some(self.mounted.len()) {
+        // A replicated volume loses its view when it is given up.
+        let may_lack_views = self.viewed != Some(self.mounted.len())
+            || self.mounted.values().any(|mounted| replicated::contains(&mounted.path));
+        if host.has_views && failures.is_empty() && may_lack_views {
             // The pod does not depend on them.
             match Box::pin(views::create(host, pod)).await {
                 Ok(()) => self.viewed = Some(self.mounted.len()),
@@ -421,6 +424,7 @@ fn files_dir(host: &VolumeHost, pod: &Pod, volume: &Volume) -> PathBuf {
 /// When it cannot be made; the record stays for [`tear_down`].
 pub fn set_up(pod_dir: &Path, name: &str, record: &Record) -> Result<Mounted, VolumeError> {
     let volume = record.volume();
+    replicated::require_mounted(&volume.mounted().path)?;
     if volume.is_ready() && record::is_made(pod_dir, name, record) {
         return Ok(volume.mounted());
     }

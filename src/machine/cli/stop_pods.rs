@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use coracle_kubelet::shutdown::request;
+use coracle_agent::replication::stop_pods_and_copies;
 
 use super::client::Instance;
 
@@ -25,7 +25,7 @@ pub fn run(args: &StopPodsArgs) -> anyhow::Result<ExitCode> {
     if !data_dir.is_dir() {
         bail!("--data-dir {:?}: no such directory", data_dir.display());
     }
-    request::stop_pods(data_dir).context("stop the pods")?;
+    stop_pods_and_copies(data_dir).context("stop the pods")?;
     println!("the pods of this node are stopped; they start again when Coracle restarts");
     Ok(ExitCode::SUCCESS)
 }

@@ -341,6 +341,10 @@ pub(super) fn remove_pods(data_dir: &Path, errors: &mut Vec<String>) {
     // This is decided first, because the run directory is removed below.
     let trusts_records = may_follow_records(data_dir);
     let report = |errors: &mut Vec<String>, error: anyhow::Error| errors.push(explain(error.as_ref()));
+    // This comes first, because the pods of a frozen volume cannot end.
+    for error in coracle_replicas::uninstall(data_dir) {
+        report(errors, error.into());
+    }
     if let Err(error) = coracle_agent::cri::leave::purge(&instance, &data_dir.join("agent")) {
         report(errors, error.into());
     }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use coracle_agent::replication::stop_pods_and_copies;
 use coracle_kubelet::shutdown::request;
 
 /// Programs that, as process 1, exit with their only child.
@@ -21,7 +22,7 @@ pub async fn stop_pods_if_going_down(data_dir: &Path) {
     }
     tracing::info!("the machine or container is shutting down; stopping the pods");
     let data_dir = data_dir.to_owned();
-    if let Ok(Err(error)) = coracle_tasks::spawn_blocking(move || request::stop_pods(&data_dir)).await {
+    if let Ok(Err(error)) = coracle_tasks::spawn_blocking(move || stop_pods_and_copies(&data_dir)).await {
         tracing::warn!(%error, "failed to stop the pods");
     }
 }

@@ -70,7 +70,7 @@ async fn stop_pods(settings: &Settings) {
     let data_dir = settings.data_dir.clone();
     let stop = move || {
         let marked = coracle_common::files::write_durably(&data_dir.join(PODS_REFUSED), b"", 0o600);
-        coracle_kubelet::shutdown::request::stop_pods(&data_dir).and(marked)
+        coracle_agent::replication::stop_pods_and_copies(&data_dir).and(marked)
     };
     if let Ok(Err(error)) = coracle_tasks::spawn_blocking(stop).await {
         tracing::warn!(%error, "failed to stop the pods of a refused server");

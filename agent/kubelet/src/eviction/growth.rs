@@ -112,6 +112,8 @@ impl Growth {
             }
             let mut volumes = Sizes::global().all();
             // A volume on a network file system has no size, and is not touched here.
+            // Nor is a replicated one, which has taken its room in advance and may be frozen.
+            volumes.retain(|volume| !coracle_volumes::replicated::contains(&volume.path));
             volumes.retain(|volume| volume.size.is_some() && room::frees_space_for(&volume.path, &disk));
             (volumes, marker.exists())
         });

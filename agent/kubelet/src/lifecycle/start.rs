@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_host::events::EventType;
 use coracle_runtime::{ContainerState, RuntimeError, SecurityProfile, capabilities, labels};
-use coracle_volumes::{PodVolumes, env_file, subpath};
+use coracle_volumes::{PodVolumes, env_file, replicated, subpath};
 use k8s_openapi::api::core::v1::Container;
 
 use super::image_pull::PodImage;
@@ -275,7 +275,15 @@ impl Run {
         let name = container.name.clone();
         let requests = propagation::requests(pod, container, tools.volumes.mounted());
         let mount_points = nested_mounts::mount_points(pod, container, tools.volumes.mounted());
+        let sources =
+            setup.config.mounts.iter().map(|mount| &mount.host_path).chain(sub_paths.iter().map(|it| &it.root));
+        let replicated: Vec<_> = sources.filter(|path| replicated::contains(path)).cloned().collect();
         let prepared = pod_span::spawn_blocking(move || {
+            // It may have been given up since the pod's volumes were set up, and a runtime creates what is missing.
+            replicated
+                .iter()
+                .try_for_each(|path| replicated::require_mounted(path))
+                .map_err(|error| error.to_string())?;
             for point in mount_points.iter().filter(|point| !point.exists()) {
                 std::fs::create_dir_all(point).map_err(|error| format!("create the mount point {point:?}: {error}"))?;
             }

@@ -99,7 +99,8 @@ pub async fn work(context: &Context, name: &str, query: &Query, body: Incoming) 
     Ok(answer(StatusCode::OK, "application/octet-stream", bytes))
 }
 
-fn copying_node(context: &Context) -> Node {
+/// What a copy of a volume needs of this node.
+pub fn copying_node(context: &Context) -> Node {
     let (thresholds, host) = (context.config.eviction.clone(), &context.volumes);
     let reserve = move |disk: &Usage| {
         let bytes = thresholds.highest(&[Signal::NodeFs, Signal::ImageFs], disk.capacity_bytes);

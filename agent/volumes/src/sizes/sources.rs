@@ -20,7 +20,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use super::ledger::Source;
 use super::{Measured, Presence, ROUND_TIMEOUT, Sizes, Storage};
 use crate::record::{self, Record};
-use crate::{VolumeHost, deleted, k3s_paths, reads};
+use crate::{VolumeHost, deleted, k3s_paths, reads, replicated};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// However often a round is requested.
@@ -40,6 +40,8 @@ pub enum Stored {
     Deleted,
     /// The data that a restore or a move has replaced.
     Replaced,
+    /// A copy of a replicated volume.
+    Replica,
 }
 
 /// Ends the walks when the node stops.
@@ -163,6 +165,7 @@ impl Stored {
         match path.file_name()?.to_str()? {
             deleted::FOLDER => Some(Self::Deleted),
             name if name.starts_with(ASIDE_PREFIX) => Some(Self::Replaced),
+            name if name.starts_with(replicated::COPY_PREFIX) => Some(Self::Replica),
             name => {
                 let (namespace, claim) = name.strip_prefix("pvc-")?.split_once('_')?.1.split_once('_')?;
                 Some(Self::Volume { namespace: namespace.to_owned(), claim: claim.to_owned() })

@@ -9,7 +9,7 @@ use coracle_host::tree;
 use coracle_runtime::FilesystemUsage;
 use rustix::fs::{AtFlags, FileType, StatxFlags};
 
-use crate::usage;
+use crate::{replicated, usage};
 
 /// How long a walk works before it lets its caller pause.
 const SLICE: Duration = Duration::from_millis(20);
@@ -40,6 +40,10 @@ pub(super) struct Folder {
 }
 
 pub(super) fn probe(path: &Path) -> Probe {
+    // A replicated volume that is not mounted has not lost its data.
+    if replicated::require_mounted(path).is_err() {
+        return Probe::Failed;
+    }
     let data = match path.metadata() {
         Ok(data) if data.is_dir() => data,
         Ok(_) => return Probe::Opaque,
@@ -60,6 +64,11 @@ pub(super) fn probe(path: &Path) -> Probe {
 
 /// Adds up a folder without what is mounted in it. `pause` gets the length of each slice of work, and returns whether to continue.
 pub(super) fn total(root: &Path, pause: &mut dyn FnMut(Duration) -> bool) -> io::Result<FilesystemUsage> {
+    // It has a file system of its own. A walk would keep that busy during a handover, and hang while it is frozen.
+    if replicated::contains(root) {
+        let disk = usage::of_file_system(root).map_err(io::Error::other)?;
+        return Ok(FilesystemUsage { used_bytes: disk.used_bytes, inodes_used: disk.inodes_used });
+    }
     let mut began = Instant::now();
     let mut total = FilesystemUsage { used_bytes: root.symlink_metadata()?.blocks() * 512, inodes_used: 1 };
     let walked = tree::walk(root, |folder, name| {

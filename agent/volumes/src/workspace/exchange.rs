@@ -54,6 +54,7 @@ fn exchange(from: &Path, path: &Path, aside: &Path) -> rustix::io::Result<()> {
 }
 
 pub(super) fn set_aside(node: &Node, place: &Place, aside: &str) -> Result<Reply, WorkError> {
+    place.require_plain()?;
     let (aside, path) = (aside_path(place, aside)?, place.path()?);
     if path.try_exists().map_err(VolumeError::io("open", &path))? && !aside.exists() {
         require_unused(node, &path)?;

@@ -236,7 +236,7 @@ impl Workspaces {
         let (mut folders, mut places, mut paths) = (Vec::new(), Vec::new(), Vec::new());
         for blank in blanks {
             let place = locate(host, &blank.place)?;
-            let hidden = Hidden::create(&node.pods_dir, &place, blank.quota)?;
+            let hidden = Hidden::create(&node.pods_dir, &place.for_copy(host), blank.quota)?;
             if blank.needed > 0 {
                 node.check_room(&hidden.data, blank.needed)?;
             }
@@ -346,11 +346,12 @@ fn reported(tree::Survey { files, bytes, holes, length, fingerprint, quiet_secon
     Survey { files, bytes, holes, length, fingerprint, quiet_seconds }
 }
 
-fn locate(host: &VolumeHost, types::Place { base, folder }: &types::Place) -> Result<Place, VolumeError> {
+pub(crate) fn locate(host: &VolumeHost, types::Place { base, folder }: &types::Place) -> Result<Place, VolumeError> {
     if base == "/" {
         return Ok(Place { base: base.into(), is_in_storage: false, ..Place::new(host, "", folder)? });
     }
     let path = super::k3s_paths::resolve(host, format!("{base}/{folder}"))?;
+    crate::replicated::require_mounted(Path::new(&path))?;
     let base = path.strip_suffix(folder.as_str()).and_then(|base| base.strip_suffix('/')).unwrap_or(base);
     Place::new(host, base, folder)
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_volumes::deleted::DeletedVolumes;
 use coracle_volumes::record::{self, Record};
+use coracle_volumes::replicated;
 
 use super::mounts::ForeignMounts;
 use super::remove;
@@ -64,7 +65,9 @@ impl Data {
         let storage: Vec<_> = storage.collect();
         let pods = real.join("agent/pods");
         let claimed = record::load_all(&pods).filter_map(|(_, _, record)| match record {
-            Record::Local(volume) if !volume.block => volume.path.canonicalize().ok(),
+            Record::Local(volume) if !volume.block && !replicated::contains(&volume.path) => {
+                volume.path.canonicalize().ok()
+            }
             _ => None,
         });
         let other_volumes = claimed.filter(|volume| !storage.iter().any(|base| volume.starts_with(base))).collect();

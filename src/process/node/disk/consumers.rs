@@ -158,12 +158,13 @@ impl Layout {
         }
         let mut bases: BTreeSet<_> = claims.iter().filter_map(|(it, _)| it.path.parent().map(Path::to_owned)).collect();
         bases.insert(self.real(&self.storage_dir));
-        let (mut deleted, mut replaced) = (Vec::new(), Vec::new());
+        let (mut deleted, mut replaced, mut replicas) = (Vec::new(), Vec::new(), Vec::new());
         let bases = bases.iter().filter(|base| is_here(base) && !base.is_symlink());
         for path in bases.flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path()) {
             match Stored::of(&path).filter(|_| is_here(&path)) {
                 Some(Stored::Deleted) => deleted.push(path),
                 Some(Stored::Replaced) => replaced.push(path),
+                Some(Stored::Replica) => replicas.push(path),
                 Some(Stored::Volume { namespace, claim }) if claims.iter().all(|(known, _)| known.path != path) => {
                     claims.push((Measured { path, namespace, claim, ..Measured::default() }, None));
                 }
@@ -171,6 +172,7 @@ impl Layout {
             }
         }
         let with_volumes = self.clone().with("deleted volumes", deleted, "one day, or `coracle volume purge`");
+        let with_volumes = with_volumes.with("replicated volumes", replicas, "the sizes of their claims");
         let mut parts = with_volumes.with("replaced copies", replaced, "`coracle volume release`").parts;
         for part in &mut parts {
             let real = part.folders.iter().map(|path| self.real(path));
