@@ -276,7 +276,8 @@ fn each_loop_of_the_leader_is_a_controller_or_is_listed() {
          serviceaccount-token-keys",
         // They have only the budget of a poll.
         "extension-apiserver-authentication failover kubernetes-endpoints load-balancer-announcer manifests
-         metrics-services secrets-encryption serving-trust-bundle upkeep volume-operations",
+         metrics-services replicated-class secrets-encryption serving-trust-bundle upkeep volume-operations
+         volume-replication",
     ];
     let mut found = Vec::new();
     for (_, code) in product().into_iter().filter(|(path, _)| path.starts_with("src/")) {

@@ -8,9 +8,9 @@ use coracle_apimachinery::client::resource::{
     CONFIG_MAPS, JOBS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES,
 };
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Resource};
-use coracle_apimachinery::conditions;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::reading::Unreadable;
+use coracle_apimachinery::{conditions, defaults, migration};
 use coracle_controller_runtime::{EventType, Events, ReconcileError};
 use coracle_controllers::local_path::{NAME, Site, class_of};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
@@ -251,6 +251,12 @@ impl Cluster {
         Ok(self.namespaces.get(&Key::new("", name)).ok_or_else(missing)?.uid.to_string())
     }
 
+    /// Whether a migration from k3s can still be reverted.
+    pub fn is_migrating(&self) -> bool {
+        let system = self.namespaces.get(&Key::new("", defaults::NAMESPACE)).and_then(|it| it.decode::<Value>().ok());
+        system.is_some_and(|system| system["metadata"]["annotations"][migration::FROM].is_string())
+    }
+
     pub async fn config_map(&self, name: &str) -> Outcome<Option<ConfigMap>> {
         Ok(optional(self.api.get(&CONFIG_MAPS, &Key::new(NAMESPACE, name)).await)?)
     }
@@ -295,6 +301,11 @@ impl Cluster {
         if let Some(object) = self.claims.get(&claim.key()) {
             self.events.record(&PERSISTENT_VOLUME_CLAIMS, &object, kind, reason, message);
         }
+    }
+
+    /// For a volume whose claim is gone.
+    pub fn volume_event(&self, volume: &Object, kind: EventType, reason: &'static str, message: String) {
+        self.events.record(&PERSISTENT_VOLUMES, volume, kind, reason, message);
     }
 
     /// Takes all claims or none, and then returns the operation that has one.

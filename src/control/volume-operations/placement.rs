@@ -1,5 +1,7 @@
 //! Whether the pods of claims could run on another node, by the scheduler's own filters.
 
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use coracle_apimachinery::volume::claim_names;
@@ -9,13 +11,35 @@ use coracle_scheduler::rehearsal::{self, Rehearsal};
 use coracle_scheduler::world::ClusterSnapshot;
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::cluster::{Cluster, Outcome};
+use crate::cluster::{Cluster, Failure, Outcome};
 use crate::pods::{User, uses};
 use crate::record::Claim;
+use crate::refusal::Refusal;
+use crate::replication::NewCopy;
+use crate::volume::Volume;
 use crate::workloads::Planned;
 
 /// A tenant chooses the number of workloads. Those beyond this one are judged by their templates.
 const DRY_RUNS_MAX: usize = 16;
+
+/// The obstacles that a message names.
+const OBSTACLES_MAX: usize = 3;
+
+/// Why each candidate was passed over.
+#[derive(Debug, Default)]
+pub(crate) struct NoNode(Vec<String>);
+
+impl std::error::Error for NoNode {}
+
+impl std::fmt::Display for NoNode {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.0.len() {
+            0 => f.write_str("there is no other node"),
+            1..=OBSTACLES_MAX => f.write_str(&self.0.join("; ")),
+            all => write!(f, "{}; and {} more", self.0[..OBSTACLES_MAX].join("; "), all - OBSTACLES_MAX),
+        }
+    }
+}
 
 /// The cluster without the pods of some claims, whose volumes can be on any node.
 pub(crate) struct Placement {
@@ -42,8 +66,13 @@ impl Cluster {
         }
         let mut placement = Placement { world: cluster.into_snapshot(), running: Vec::new(), stopped: Vec::new() };
         for claim in claims {
-            if let Some(volume) = placement.world.volumes.get_mut(self.volume(claim)?.name()) {
-                volume.affinity = None;
+            let world = &mut placement.world;
+            match self.volume(claim) {
+                Ok(volume) => world.volumes.get_mut(volume.name()).into_iter().for_each(|it| it.affinity = None),
+                Err(Failure::Refused(Refusal::Unbound(_))) => {
+                    world.claims.get_mut(&claim.key()).into_iter().for_each(|it| it.selected_node = None);
+                }
+                Err(failure) => return Err(failure),
             }
         }
         let planned = self.add_pods(&mut placement, claims);
@@ -83,24 +112,52 @@ impl Cluster {
         planned
     }
 
-    /// Of the nodes that respond and admit the pods of the claims, that with the fewest volumes.
+    /// A node for the data of the claims. Replicated ones get a node that can hold their copies, if there is one.
     pub async fn choose_node(&self, claims: &[Claim], except: &str) -> Outcome<Option<String>> {
+        let replicated = claims.iter().filter_map(|claim| self.volume(claim).ok()).filter(Volume::wants_copies);
+        let (bytes, except) = (replicated.map(|it| it.capacity()).reduce(u64::saturating_add), [except.to_owned()]);
+        if let Some(bytes) = bytes
+            && let Ok(node) =
+                self.search_node(claims, &except, Some(&NewCopy { bytes, peer: None, preferred: &[] })).await?
+        {
+            return Ok(Some(node));
+        }
+        Ok(self.search_node(claims, &except, None).await?.ok())
+    }
+
+    /// The first node by [`rank`] that responds, admits the pods of the claims, and can hold the `copy`.
+    pub async fn search_node(
+        &self,
+        claims: &[Claim],
+        except: &[String],
+        copy: Option<&NewCopy<'_>>,
+    ) -> Outcome<Result<String, NoNode>> {
+        let mut names = self.node_names();
+        names.retain(|name| !except.contains(name));
+        if names.is_empty() {
+            return Ok(Err(NoNode::default()));
+        }
         let mut placement = Box::pin(self.placement(claims)).await?;
-        let mut counts = std::collections::BTreeMap::<String, usize>::new();
+        let mut counts = BTreeMap::<String, u64>::new();
         for volume in self.all_volumes() {
             *counts.entry(volume.site.node).or_default() += 1;
         }
-        let mut best = None;
-        for name in self.node_names().into_iter().filter(|name| name != except && self.is_ready(name)) {
-            let candidate = (counts.get(&name).copied().unwrap_or(0), name);
-            if best.as_ref().is_none_or(|best| candidate < *best)
-                && placement.obstacle(&candidate.1).is_none()
-                && self.responds(&candidate.1).await
-            {
-                best = Some(candidate);
-            }
+        names.sort_by_cached_key(|name| rank(name, counts.get(name).copied().unwrap_or(0), claims, copy));
+        let mut obstacles = Vec::new();
+        for name in names {
+            let rejection = match self.is_ready(&name) {
+                true => placement.obstacle(&name),
+                false => Some(format!("node {name} is not ready")),
+            };
+            let obstacle = match (rejection, copy) {
+                (Some(rejection), _) => Some(rejection),
+                (None, Some(copy)) => Box::pin(self.require_fit(&name, copy)).await.err().map(|it| it.to_string()),
+                (None, None) => (!self.responds(&name).await).then(|| format!("node {name} does not respond")),
+            };
+            let Some(obstacle) = obstacle else { return Ok(Ok(name)) };
+            obstacles.push(obstacle);
         }
-        Ok(best.map(|(_, name)| name))
+        Ok(Err(NoNode(obstacles)))
     }
 
     /// Why the pods of the claims could not run on the node.
@@ -130,6 +187,15 @@ impl Placement {
         }
         obstacle
     }
+}
+
+/// Lower is better: fewer volumes. Second copies are spread by a hash instead, which no concurrent choice changes, so the claims
+/// of a pod get the same node.
+fn rank(node: &str, volumes: u64, claims: &[Claim], copy: Option<&NewCopy<'_>>) -> (bool, u64) {
+    let Some(copy) = copy.filter(|copy| copy.peer.is_some()) else { return (false, volumes) };
+    let mut hasher = DefaultHasher::new();
+    (claims.first().map(Claim::to_string), node).hash(&mut hasher);
+    (!copy.preferred.iter().any(|name| name == node), hasher.finish())
 }
 
 fn rejection(world: &ClusterSnapshot, pod: &PodInfo, name: &str) -> Option<String> {
@@ -169,6 +235,18 @@ mod tests {
             },
         });
         info(&serde_json::from_value(pod).unwrap())
+    }
+
+    #[test]
+    fn a_second_copy_joins_those_of_its_pod_and_is_otherwise_spread_whatever_the_load() {
+        let best = |name: usize, preferred: &[String], busy: &str| {
+            let claims = [Claim { namespace: "shop".into(), name: name.to_string() }];
+            let copy = NewCopy { bytes: 1, peer: Some("p"), preferred };
+            ["a", "b", "c"].into_iter().min_by_key(|node| rank(node, u64::from(*node == busy), &claims, Some(&copy)))
+        };
+        assert!((0..30).all(|name| best(name, &["b".into()], "b") == Some("b")));
+        assert!((0..30).all(|name| best(name, &[], "a") == best(name, &[], "b")));
+        assert_eq!((0..30).map(|name| best(name, &[], "")).collect::<std::collections::BTreeSet<_>>().len(), 3);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle_apimachinery::client::error::optional;
-use coracle_apimachinery::client::resource::PERSISTENT_VOLUME_CLAIMS;
+use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_apimachinery::client::{Key, Object, query_escape};
 use coracle_apimachinery::quantity;
 use coracle_controller_runtime::ReconcileError;
@@ -44,6 +44,8 @@ pub(super) enum SourceError {
     Unbound(String),
     #[error("the dataSource {0:?} is not a local-path volume of one node")]
     Foreign(String),
+    #[error("the dataSource {0:?} has changed its place during the copy")]
+    Moved(String),
     #[error("the dataSource has a capacity of {0}: request at least that")]
     Larger(String),
 }
@@ -148,12 +150,7 @@ impl Provisioner {
         self.copies.lock().insert(key.clone(), (volume, source.node.clone()));
         let mut state = serde_json::from_slice(&self.request(Method::POST, &source.node, &target).await?)?;
         if matches!(state, Copy::Copied) {
-            // The source's files are removed only after its claim, so this proves that the copy is whole.
-            let now: Option<PersistentVolumeClaim> =
-                optional(self.api.get(&PERSISTENT_VOLUME_CLAIMS, &source.key).await)?;
-            if now.is_none_or(|now| now.metadata.uid != source.uid) {
-                return Err(SourceError::Missing(name.to_owned()).into());
-            }
+            self.require_in_place(clone, source).await?;
             target += "&commit=true";
             state = serde_json::from_slice(&self.request(Method::POST, &source.node, &target).await?)?;
         }
@@ -168,6 +165,22 @@ impl Provisioner {
                 Outcome::Made(made)
             }
         })
+    }
+
+    /// The source's files are removed only after its claim has gone or its volume has left them, so this proves that a copy is whole.
+    async fn require_in_place(&self, clone: &PersistentVolumeClaim, source: &Source) -> Result<(), ReconcileError> {
+        let name = source.key.name().to_owned();
+        let claim: Option<PersistentVolumeClaim> =
+            optional(self.api.get(&PERSISTENT_VOLUME_CLAIMS, &source.key).await)?;
+        let Some(claim) = claim.filter(|claim| claim.metadata.uid == source.uid) else {
+            return Err(SourceError::Missing(name).into());
+        };
+        let key = Key::new("", claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default());
+        let volume: PersistentVolume = self.api.get(&PERSISTENT_VOLUMES, &key).await?;
+        if Source::new(clone, source.key.clone(), &claim, Some(&volume))? != *source {
+            return Err(SourceError::Moved(name).into());
+        }
+        Ok(())
     }
 
     /// Ends the copy for a claim that no longer is the `current` one of its name. If that fails, the node's lease does.

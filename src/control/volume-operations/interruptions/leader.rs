@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use coracle_apimachinery::client::{Api, Informers};
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::client::{Api, Client, Informers};
 use coracle_controller_runtime::Recorder;
 use coracle_interruptions::{Call, Process, Trial, watch_client};
 use futures::FutureExt;
@@ -13,7 +14,7 @@ use super::world::World;
 use crate::settings::Settings;
 use crate::{Host, Repository, Situation};
 
-struct Server;
+pub(crate) struct Server;
 
 impl Host for Server {
     fn situation(&self) -> BoxFuture<'_, Situation> {
@@ -32,11 +33,19 @@ impl Host for Server {
         false
     }
 
+    fn voters(&self) -> usize {
+        3
+    }
+
+    fn allows_replication(&self) -> bool {
+        true
+    }
+
     fn forget_recovery(&self) {}
 }
 
 /// Begins a new term, with empty caches, whenever one has ended.
-pub async fn lead(trial: Trial, world: Arc<Mutex<World>>, settings: Settings) {
+pub(super) async fn lead(trial: Trial, world: Arc<Mutex<World>>, settings: Settings) {
     loop {
         let term = Process::start(&trial);
         let api = connect(world.clone(), &term);
@@ -48,9 +57,17 @@ pub async fn lead(trial: Trial, world: Arc<Mutex<World>>, settings: Settings) {
 
 fn connect(world: Arc<Mutex<World>>, term: &Process) -> Api {
     let watched = world.clone();
-    let watches = watch_client(move |uri| watched.lock().store.list_or_watch(uri));
-    let informers = Informers::new(watches, term.ended.clone(), Default::default());
-    Api::new(term.client(describe, move |call| world.lock().serve(call)), informers)
+    let client = term.client(describe, move |call| world.lock().serve(call));
+    connect_to(client, move |uri| watched.lock().store.list_or_watch(uri), term)
+}
+
+/// The API of a term, whose caches are filled by `watch`.
+pub(crate) fn connect_to(
+    client: Client,
+    watch: impl Fn(&http::Uri) -> Body + Clone + Send + Sync + 'static,
+    term: &Process,
+) -> Api {
+    Api::new(client, Informers::new(watch_client(watch), term.ended.clone(), Default::default()))
 }
 
 /// The node's action or else the method, and the path.

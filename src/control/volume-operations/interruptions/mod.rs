@@ -14,7 +14,7 @@
 mod choice;
 mod disk;
 mod hosts;
-mod leader;
+pub(crate) mod leader;
 mod neighbours;
 mod snapshots;
 mod unclaimed;
