@@ -1,22 +1,28 @@
 //! What every cluster has from its first second: system namespaces, priority classes, the `default/kubernetes` Service and that
-//! of the cluster DNS, the storage class `local-path`. Written through the API like anything else.
+//! of the cluster DNS, the storage classes `local-path` and `replicated`. Written through the API like anything else.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use coracle_apimachinery::client::{Client, PatchKind};
 use coracle_apimachinery::defaults;
 use coracle_common::overlay::OverlayBackend;
 use coracle_controllers::local_path;
+use coracle_raft::Node;
 use coracle_strategy::built_in::{self, Component};
 use coracle_system_controllers::objects::{create, delete, get};
 use serde_json::{Value, json};
 
 use super::Settings;
+use super::volumes::allows_replication;
 
 /// The namespaces that upstream's API server makes.
 pub const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
 /// Those of k3s, each named after its handler.
 const RUNTIME_CLASSES: &str = "crun lunatic nvidia nvidia-experimental slight spin wasmedge wasmer wasmtime wws";
+
+/// How often a leader checks whether it can create the class `replicated`.
+const CLASS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Makes the system namespaces; everything else needs them.
 pub async fn namespaces(client: &Client) -> anyhow::Result<()> {
@@ -154,6 +160,29 @@ fn local_path() -> Value {
         "provisioner": local_path::NAME, "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
         "allowVolumeExpansion": true,
     })
+}
+
+/// Creates the class `replicated` if the cluster version allows it, and returns whether it exists.
+pub async fn replicated_class(client: &Client, node: &Node) -> bool {
+    if !allows_replication(node) {
+        return false;
+    }
+    let mut class = local_path();
+    class["metadata"] = json!({"name": "replicated", "annotations": {"defaultVolumeType": "local"}});
+    class["parameters"] = json!({local_path::copies::PARAMETER: "2"});
+    // A webhook whose pods wait for this server must not keep it from starting.
+    let created = create(client, "/apis/storage.k8s.io/v1/storageclasses", class).await;
+    created
+        .inspect_err(|error| tracing::warn!(error = format!("{error:#}"), "failed to create a storage class"))
+        .is_ok()
+}
+
+/// The leader's task where the start could not create that class, since nothing restarts when the cluster version rises.
+pub async fn await_replicated_class(client: Client, node: Node) {
+    while !replicated_class(&client, &node).await {
+        tokio::time::sleep(CLASS_INTERVAL).await;
+    }
+    std::future::pending().await
 }
 
 async fn kubernetes_service(client: &Client, settings: &Settings, service_ip: IpAddr) -> anyhow::Result<()> {

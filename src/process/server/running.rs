@@ -27,7 +27,7 @@ use crate::recovery::{client_writes, dispute, drill, memo};
 use crate::security::Security;
 use crate::settings::{self, Settings};
 use crate::startup::{self, Readiness};
-use crate::{RestartAction, cluster_settings, encryption, identities, load_balancer};
+use crate::{RestartAction, bootstrap, cluster_settings, encryption, identities, load_balancer};
 use crate::{address, holder, own_name, own_node, peering, rotation, standby, upgrade_host};
 
 /// The agent starts this long after the server at the latest, leader or not: its pods need none.
@@ -248,6 +248,7 @@ impl Running {
         let endpoints =
             coracle_controller_runtime::run(context.clone(), move |term| api_endpoints::start(term, &client, &node));
         startup::bootstrap(&own, &api, &settings, &cluster, &readiness).await;
+        let lacks_class = settings.local_storage && !bootstrap::replicated_class(&own, &cluster.node).boxed().await;
         let path = &settings.kubeconfig;
         settings.make_kubeconfig_folder().with_context(|| format!("--write-kubeconfig {:?}", path.display()))?;
         security
@@ -312,6 +313,11 @@ impl Running {
                 coracle_helm::start(term, helm.clone());
             }
             coracle_volume_operations::start(term, &volumes.0, volumes.1.clone());
+            if lacks_class {
+                let (own, node) = (own.clone(), node.clone());
+                let task = move || bootstrap::await_replicated_class(own.clone(), node.clone()).boxed();
+                term.start_task("replicated-class", task);
+            }
             coracle_ingress_controller::start(term, &ingress);
         });
         readiness.waiting.send_replace(None);
