@@ -5,6 +5,7 @@
 //! - The leader reads the record, observes both copies, writes the record, and only then acts. It writes even if nothing changes.
 //! - A node acts only with the ticket of its latest report, so a late request has no effect.
 //! - A copy continues alone only after it was disconnected, and the kernel then still called it up to date.
+//! - The standing is [`Standing::Joining`] before the copies are told to connect.
 //! - After a restore or reset of the store, the record is [void](Standing::Void).
 
 use std::net::SocketAddr;
@@ -27,6 +28,8 @@ pub const COPY_PATH: &str = "/coracle/replicas/copy";
 /// The node's path that returns its [`Overview`]. With `?since=`, it first waits until the digest differs, or for [`WATCH_MAX`].
 pub const OVERVIEW_PATH: &str = "/coracle/replicas/overview";
 pub const WATCH_MAX: Duration = Duration::from_secs(50);
+/// As the ID of a [`Request`] without an order: the state is [`State::Missing`] only if the node has no copy of the volume at all.
+pub const ANY_COPY: &str = "any";
 /// A primary is mounted at `MOUNTS/VOLUME` on every node.
 pub const MOUNTS: &str = "/run/coracle-replicated";
 /// The folder of the mount that pods get. It exists only while the volume is mounted, so no pod starts without the data.
