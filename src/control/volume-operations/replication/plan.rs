@@ -165,10 +165,15 @@ impl<'a> Step<'a> {
     fn validate(&mut self) -> Health {
         let find =
             |test: &dyn Fn(&Live) -> bool| self.sides().iter().copied().find(|side| self.live(*side).is_some_and(test));
+        let is_running = |it: &Live| it.is_primary && !it.is_frozen;
         let leading = match self.linked() {
             Some(_) => find(&is_current).and(find(&|it| it.is_primary).or_else(|| find(&is_current))),
+            // A person has promoted one of them while the other was cut off, and only a person knows which.
+            None if [Side::Primary, Side::Secondary].iter().all(|side| self.live(*side).is_some_and(is_running)) => {
+                None
+            }
             // Only a valid record can have thawed it, and no other copy has joined it since.
-            None => find(&|it| it.is_primary && is_current(it) && !it.is_frozen && !is_connected(it)),
+            None => find(&|it| is_running(it) && is_current(it) && !is_connected(it)),
         };
         if let Some(side) = leading {
             self.make_primary(side);

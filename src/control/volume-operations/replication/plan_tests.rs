@@ -398,3 +398,11 @@ fn a_restored_record_does_not_thaw_a_primary_that_was_replaced() {
     world.inject(Fault::PowerCut(1));
     assert_eq!((world.run(20), world.machines[0].is_frozen), (Health::Undecided, true));
 }
+
+#[test]
+fn a_restored_record_does_not_choose_between_two_primaries() {
+    let (mut world, _) = World::after(&[Fault::LinkCut]);
+    world.machines[1].is_primary = true;
+    world.inject(Fault::Restore);
+    assert_eq!((world.run(20), world.machines.map(|it| it.is_primary)), (Health::Undecided, [true; 2]));
+}
