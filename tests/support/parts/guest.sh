@@ -2,7 +2,7 @@
 # Parts of tests/run in user-mode Linux. $log is set there.
 
 # These compile, lint, or start a guest themselves.
-is_host_only() { is_among "$1" "${builds[@]}" "${linters[@]}" modern-linux node-add-systemd wireguard site doc vm advisories; }
+is_host_only() { is_among "$1" "${builds[@]}" "${linters[@]}" modern-linux node-add-systemd replicated wireguard site doc vm advisories; }
 
 # The guest has no network and one slow processor, so the host installs and compiles everything first.
 in_guest() { # the command that starts the guest
@@ -43,6 +43,17 @@ part_modern-linux() { # what depends on cgroup v2, AppArmor or systemd, and the 
 short_modern-linux() {
 	guest_stories --systemd --include-ignored --test-threads=1 modern_linux::{limits::a_container_,nested_cgroups::,quickstart::} resources::pods_leave_
 }
+
+tools_for_replicated() { tests/replicated/image; }
+part_replicated() { # FAULTS for each layout; SEED
+	local layout
+	use_binary
+	for layout in witness three; do
+		step tests/replicated/run stories --layout $layout
+		step tests/replicated/run faults "${FAULTS:-150}" --layout $layout --seed "${SEED:-$(commit_seed)}"
+	done
+}
+short_replicated() { use_binary; tests/replicated/run faults 3 --only power-primary isolate-primary disk-secondary --seed "$(commit_seed)"; }
 
 tools_for_short_wireguard() { tests/uml/run --prepare; }
 tools_for_wireguard() { tools_for_short_wireguard; tools_for_previous-release; }
