@@ -53,7 +53,7 @@ fn an_offline_cluster_serves_an_application_and_changes_nothing_of_its_machine()
         machine.run(&format!("coracle kubectl get nodes -l from=flag -o 'jsonpath={ready}'")),
         "dev-server-1 True"
     );
-    assert_eq!(machine.run("kubectl get storageclass,ingressclass -o name | wc -l"), "2");
+    assert_eq!(machine.run("kubectl get storageclass,ingressclass -o name | wc -l"), "3");
     machine.run("coracle dev exec server-1 busybox nslookup -type=a kubernetes.default.svc.cluster.local 10.43.0.10");
     machine.run(APPLICATION);
     assert!(machine.eventually(FETCH).starts_with("Hello from web-"));
