@@ -13,7 +13,7 @@ from workloads import Claim, Writer, await_no_devices, require_all
 # FREEZE_MAX of the product, and the time to notice the lost peer and to give up.
 FREEZE_BOUND_SECONDS = 45 + 30
 # A frozen volume pauses for longer than this; a guest on busy cores does not.
-UNNOTICED_PAUSE_SECONDS = 3
+UNNOTICED_PAUSE_SECONDS = 5
 HELPER = "/sys/module/drbd/parameters/usermode_helper"
 
 type Story = Callable[[Cluster, str], None]
