@@ -203,7 +203,9 @@ impl Target<'_> {
             // The device grows when the peer has sent its new size.
             program::wait_until(WORK_TIMEOUT, || file_system.device_bytes() >= bytes);
         }
-        let grow = self.on_device(session, |file_system, lock| file_system.grow(lock))?;
+        let grow = self.on_device(session, |file_system, lock| {
+            file_system.grow(lock).map(|()| Backing(&file_system.session.folder).fill_holes())
+        })?;
         self.slot.run(self.machine(), "the growth of the file system", grow)
     }
 
@@ -244,6 +246,9 @@ impl Target<'_> {
             let backing = Backing(&folder);
             if let Some(origin) = origin {
                 storage.keep(&folder, backing.total(), origin)?;
+                if backing.image().exists() {
+                    return Err(Error::NotKept(folder));
+                }
             }
             backing.remove()
         })?;

@@ -44,6 +44,17 @@ pub(crate) fn folder_name(volume: &str, id: &str) -> String {
     format!("{COPY_PREFIX}{volume}_{id}")
 }
 
+/// Whether the storage folder has a copy of the volume, whatever its ID.
+pub(crate) fn has_any(storage: &Path, volume: &str) -> Result<bool, Error> {
+    let prefix = folder_name(volume, "");
+    let is_copy = |entry: fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(prefix.as_bytes());
+    match fs::read_dir(storage) {
+        Ok(entries) => Ok(entries.flatten().any(is_copy)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(Error::io("read", storage)(error)),
+    }
+}
+
 impl Lengths {
     /// Every node rounds alike, so that the copies of a volume are equal.
     pub fn of(bytes: u64) -> Result<Self, Error> {
@@ -82,8 +93,19 @@ impl Backing<'_> {
         Ok(())
     }
 
+    /// Takes back the room of the ranges that ext4 has zeroed when it grew, which a loop device turns into holes.
+    /// On a full disk they stay holes, and the copy fails only if it is written there.
+    pub fn fill_holes(&self) {
+        let fill = |file: File| Ok(rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, file.metadata()?.len())?);
+        let filled: io::Result<()> = File::options().write(true).open(self.image()).and_then(fill);
+        if let Err(error) = filled {
+            tracing::warn!(%error, folder = %self.0.display(), "failed to allocate all of a copy");
+        }
+    }
+
     /// Returns the loop devices of the image and of the metadata. The files must have none yet.
     pub fn open(&self, lock: &Lock) -> Result<(PathBuf, PathBuf), Error> {
+        self.fill_holes();
         Ok((open_loop(lock, &self.image())?, open_loop(lock, &self.metadata())?))
     }
 
@@ -93,13 +115,7 @@ impl Backing<'_> {
     }
 
     pub fn close(&self, lock: &Lock) -> Result<(), Error> {
-        self.loops().iter().try_for_each(|name| {
-            // Newer kernels keep the limit for the next user of the device.
-            let queue = Path::new(BLOCK_DEVICES).join(name).join("queue");
-            let _ =
-                fs::write(queue.join("discard_max_bytes"), read_number(queue.join("discard_max_hw_bytes")).to_string());
-            control(lock, "--detach", name)
-        })
+        self.loops().iter().try_for_each(|name| control(lock, "--detach", name))
     }
 
     /// The size of the image's loop device. This touches no disk.
@@ -200,6 +216,13 @@ mod tests {
         for bytes in [0, u64::MAX] {
             assert!(Lengths::of(bytes).is_err(), "{bytes}");
         }
+    }
+
+    #[test]
+    fn a_copy_with_an_unknown_id_is_found() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join(folder_name("pvc-12", "0123456789abcdef"))).unwrap();
+        assert_eq!(["pvc-12", "pvc-1"].map(|volume| has_any(dir.path(), volume).unwrap()), [true, false]);
     }
 
     #[test]

@@ -25,9 +25,9 @@ const HELPER_PARAMETER: &str = "/sys/module/drbd/parameters/usermode_helper";
 const DEFAULT_HELPER: &str = "/sbin/drbdadm";
 const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A resync may take 200 MiB/s, and keeps 8 MiB/s while the volume is busy.
+/// A resync may take 200 MiB/s, and keeps 8 MiB/s while the volume is busy. A disk that hangs for 60 s counts as failed.
 const DISK_OPTIONS: &str = "--fencing=resource-and-stonith --on-io-error=detach --resync-rate=32768 --c-fill-target=4096 \
-    --c-min-rate=8192 --c-max-rate=204800";
+    --c-min-rate=8192 --c-max-rate=204800 --disk-timeout=600";
 /// A silent peer is lost after 3 to 6 s, and one whose disk stalls after `ko-count` times `timeout`, which is 30 s.
 /// `timeout` and `ping-timeout` are in tenths of a second.
 const NET_OPTIONS: &str = "--protocol=C --ping-int=3 --ping-timeout=30 --connect-int=3 --timeout=25 --ko-count=12 \
@@ -54,13 +54,17 @@ impl Engine for Drbd {
     }
 
     fn create_metadata(&self, lock: &Lock, file: &Path) -> Result<(), Error> {
-        edit_metadata(lock, file, "create-md")
+        edit_metadata(lock, file, &["create-md"])
     }
 
     fn change(&self, lock: &Lock, session: &Session, change: Change<'_>) -> Result<(), Error> {
         match change {
-            // The kernel refuses the metadata of a primary that has crashed until its activity log is applied.
-            Change::Attach { metadata, .. } => edit_metadata(lock, metadata, "apply-al")?,
+            Change::Attach { metadata, .. } => {
+                // The kernel refuses the metadata of a primary that has crashed until its activity log is applied.
+                edit_metadata(lock, metadata, &["apply-al"])?;
+                // This clears the flag "the peer is outdated". It may itself be outdated, and would make a stale copy up to date.
+                edit_metadata(lock, metadata, &["set-gi", ":::::::::0"])?;
+            }
             Change::Remove if !Path::new(STATE).exists() => return Ok(()),
             _ => {}
         }
@@ -82,9 +86,9 @@ fn set_helper(helper: &Path) -> Result<(), Error> {
 }
 
 /// Without a minor number, `drbdmeta` keeps no files of its own.
-fn edit_metadata(lock: &Lock, place: &Path, command: &str) -> Result<(), Error> {
-    let arguments =
-        [Path::new("--force"), "-".as_ref(), "v08".as_ref(), place, "flex-external".as_ref(), command.as_ref()];
+fn edit_metadata(lock: &Lock, place: &Path, command: &[&str]) -> Result<(), Error> {
+    let mut arguments = vec![Path::new("--force"), "-".as_ref(), "v08".as_ref(), place, "flex-external".as_ref()];
+    arguments.extend(command.iter().map(Path::new));
     program::run(lock, META, &arguments, TIMEOUT).map(drop)
 }
 

@@ -36,6 +36,8 @@ pub enum Error {
     Occupied(PathBuf),
     #[error("the volume was given up meanwhile")]
     GivenUp,
+    #[error("the copy {0:?} cannot be moved among the deleted volumes yet")]
+    NotKept(PathBuf),
     #[error("all ports for replication are in use on this node")]
     NoPort,
     #[error("the file system of {0:?} has no direct I/O: use ext4, XFS or btrfs for --default-local-storage-path")]

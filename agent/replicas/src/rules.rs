@@ -1,6 +1,6 @@
 //! In which states an order is refused. The kernel's state can change after the report on which an order is based.
 
-use coracle_volume_types::replicated::{Action, Disk, Link, Request};
+use coracle_volume_types::replicated::{ANY_COPY, Action, Disk, Link, Request};
 
 use crate::Error;
 use crate::engine::Device;
@@ -42,7 +42,7 @@ pub(crate) fn validate(request: &Request) -> Result<(), Error> {
         && volume.bytes().all(|byte| is_plain(byte) || b"-.".contains(&byte));
     require(is_name, "volume", volume, "the name of a PersistentVolume, with at most 224 characters")?;
     let is_id = id.len() == 16 && id.bytes().all(|byte| is_plain(byte) && byte.is_ascii_hexdigit());
-    require(is_id, "id", id, "16 hexadecimal digits in lower case")?;
+    require(is_id || (id == ANY_COPY && order.is_none()), "id", id, "16 hexadecimal digits in lower case")?;
     let is_short = |text: &str| (1..=TEXT_MAX).contains(&text.len());
     match order.as_ref().map(|order| &order.action) {
         Some(Action::Connect { peer, .. }) => require(is_short(&peer.key), "peer.key", &peer.key, "1 to 128 bytes"),

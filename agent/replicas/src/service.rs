@@ -9,11 +9,13 @@ use std::time::Duration;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::instance::Instance;
 use coracle_network::replication::Replication;
-use coracle_volume_types::replicated::{Action, Endpoint, Link, Live, Overview, Report, Request, State, WATCH_MAX};
+use coracle_volume_types::replicated::{
+    ANY_COPY, Action, Endpoint, Link, Live, Overview, Report, Request, State, WATCH_MAX,
+};
 use coracle_volumes::replicated::Storage;
 
 use crate::actions::{CREATION, Target};
-use crate::backing::{Backing, Loops};
+use crate::backing::{self, Backing, Loops};
 use crate::engine::{Device, Devices};
 use crate::file_system::{FileSystem, MountTable};
 use crate::machine::{Machine, Scope, Session, read_number, remove_file};
@@ -63,8 +65,9 @@ impl Replicas {
                 return Ok(());
             }
             // An upgrade may have moved the binary.
-            let _lock = machine.lock(Scope::Machine, program::TIMEOUT)?;
-            machine.link_helper()
+            let lock = machine.lock(Scope::Machine, program::TIMEOUT)?;
+            machine.link_helper()?;
+            machine.engine.load(&lock, &machine.helper())
         });
         if let Err(error) = resumed.await {
             tracing::warn!(error = explain(&error), "failed to take over the copies of replicated volumes");
@@ -164,6 +167,10 @@ impl Shared {
 
     /// Without the lock there is no report, since a command that is still running could outdate it.
     fn respond(&self, Request { volume, id, order }: &Request) -> Result<Report, Error> {
+        if id == ANY_COPY {
+            let state = if backing::has_any(self.storage.folder(), volume)? { State::Down } else { State::Missing };
+            return Ok(Report { ticket: 0, state, failure: None });
+        }
         let lock = self.machine.lock(Scope::State(id), LOCK_TIMEOUT)?;
         self.require_running()?;
         if self.machine.session(id)?.is_some_and(|it| it.volume != *volume || it.instance != self.instance) {
