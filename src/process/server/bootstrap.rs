@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use coracle_apimachinery::client::{Client, PatchKind};
+use coracle_apimachinery::client::{Backoff, Client, PatchKind};
 use coracle_apimachinery::defaults;
 use coracle_common::overlay::OverlayBackend;
 use coracle_controllers::local_path;
@@ -23,6 +23,8 @@ const RUNTIME_CLASSES: &str = "crun lunatic nvidia nvidia-experimental slight sp
 
 /// How often a leader checks whether it can create the class `replicated`.
 const CLASS_INTERVAL: Duration = Duration::from_secs(5);
+/// Between refused attempts to create it.
+const CLASS_BACKOFF: Backoff = Backoff::new(CLASS_INTERVAL, Duration::from_secs(600));
 
 /// Makes the system namespaces; everything else needs them.
 pub async fn namespaces(client: &Client) -> anyhow::Result<()> {
@@ -179,8 +181,12 @@ pub async fn replicated_class(client: &Client, node: &Node) -> bool {
 
 /// The leader's task where the start could not create that class, since nothing restarts when the cluster version rises.
 pub async fn await_replicated_class(client: Client, node: Node) {
-    while !replicated_class(&client, &node).await {
+    while !allows_replication(&node) {
         tokio::time::sleep(CLASS_INTERVAL).await;
+    }
+    let mut backoff = CLASS_BACKOFF;
+    while !replicated_class(&client, &node).await {
+        tokio::time::sleep(backoff.delay()).await;
     }
     std::future::pending().await
 }
