@@ -6,7 +6,7 @@
 use coracle_apimachinery::client::resource::PERSISTENT_VOLUMES;
 use coracle_apimachinery::client::{Key, PatchKind};
 use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
-use coracle_volume_types::{Action, LEASE};
+use coracle_volume_types::{Action, LEASE, Place, conversion};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::{Value, json};
@@ -17,11 +17,27 @@ use crate::node::found;
 use crate::record::{Claim, NAMESPACE, Operation};
 use crate::refusal::Refusal;
 use crate::run::Run;
+use crate::switch::aside_name;
 use crate::volume::{FormerCopy, annotation, former_copies, place};
 
 /// The value of [`FORMER_COPIES`].
 pub(crate) fn encode(copies: &[FormerCopy]) -> Value {
     if copies.is_empty() { Value::Null } else { json!(copies).to_string().into() }
+}
+
+/// A folder of a conversion, which is removed as soon as no export is due.
+pub(crate) fn leftover(volume: &str, node: &str, Place { base, folder }: Place) -> FormerCopy {
+    let now = Timestamp::now();
+    FormerCopy {
+        node: node.to_owned(),
+        base,
+        aside: aside_name(volume),
+        folder: Some(folder),
+        since: now,
+        expires: Some(now),
+        exchange: None,
+        interim: false,
+    }
 }
 
 /// What is done to former copies.
@@ -109,6 +125,15 @@ impl Cluster {
     /// Returns the copies that are left, and the first failure.
     pub async fn tidy(&self, name: &str, scope: Scope<'_>) -> Outcome<(Vec<FormerCopy>, Option<Failure>)> {
         let volume: PersistentVolume = self.api.get(&PERSISTENT_VOLUMES, &Key::new("", name)).await?;
+        // One of the folders may be the target of the export, and become the volume at any moment.
+        if volume
+            .metadata
+            .annotations
+            .as_ref()
+            .is_some_and(|it| conversion::is_in_copies(it) && conversion::is_held(it))
+        {
+            return Err(Failure::Interrupted(format!("volume {name} is being converted to a folder")));
+        }
         let (spec, before) = (volume.spec.clone().unwrap_or_default(), former_copies(&volume));
         let is_deleted = is_released(&volume) && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
         let due = |copy: &FormerCopy| removal(copy.expires, scope.releases(copy), is_deleted, Timestamp::now());
@@ -122,9 +147,9 @@ impl Cluster {
         let own_node = if site.is_shared { self.any_node(&[&site.node]).await? } else { site.node.clone() };
         // Without the volume's node, a copy elsewhere may be the only one, so only those on deleted nodes are forgotten.
         if matches!(scope, Scope::Release(_)) && !is_deleted && !self.has_node(&own_node) {
-            let mut left = before;
+            let mut left = before.clone();
             left.retain(|copy| !scope.releases(copy) || self.has_node(&copy.node));
-            self.annotate(&volume, json!({FORMER_COPIES: encode(&left)})).await?;
+            self.replace_former_copies(name, &before, &left).await?;
             let failure = left.iter().any(|copy| scope.releases(copy)).then(|| Refusal::NoNode(own_node).into());
             return Ok((left, failure));
         }
@@ -157,9 +182,22 @@ impl Cluster {
             }
         }
         if left != before {
-            self.annotate(&volume, json!({FORMER_COPIES: encode(&left)})).await?;
+            self.replace_former_copies(name, &before, &left).await?;
         }
         Ok((left, failure))
+    }
+
+    /// A conversion reserves no claim, so it may have changed the list since that was read.
+    async fn replace_former_copies(&self, name: &str, before: &[FormerCopy], left: &[FormerCopy]) -> Outcome {
+        let key = Key::new("", name);
+        let latest: PersistentVolume = self.api.get(&PERSISTENT_VOLUMES, &key).await?;
+        if former_copies(&latest) != before {
+            return Err(Failure::Interrupted(format!("the former copies of volume {name} have changed")));
+        }
+        let annotations = json!({FORMER_COPIES: encode(left)});
+        let patch =
+            json!({"metadata": {"resourceVersion": latest.metadata.resource_version, "annotations": annotations}});
+        Ok(self.api.patch(&PERSISTENT_VOLUMES, &key, "", PatchKind::Merge, &patch).await.map(drop)?)
     }
 
     /// Returns what remains of the copy. `own`: the path of the volume, if that is on the node.

@@ -11,9 +11,9 @@ use coracle_apimachinery::conditions;
 use coracle_apimachinery::failover::is_unseen_since_restore;
 use coracle_controller_runtime::ReconcileError;
 use coracle_controllers::local_path::Site;
+use coracle_volume_types::Contents;
 use coracle_volume_types::deleted::Origin;
-use coracle_volume_types::replicated::{self, Record};
-use coracle_volume_types::{Contents, conversion};
+use coracle_volume_types::replicated::Record;
 use futures::FutureExt;
 use futures::future::join_all;
 use jiff::Timestamp;
@@ -170,22 +170,9 @@ impl Run {
                 nodes.push(node);
             }
         }
-        for node in &nodes {
-            if cluster.inspect(node, replicated::place(volume.name())).await?.exists {
-                return Err(Refusal::NewerCopy(node.clone()).into());
-            }
-        }
-        // Otherwise the record names the copies that count, and the retired ones are stale.
+        cluster.require_no_copy(volume, &nodes).await?;
+        // Otherwise the images may be those of retired copies, which are stale.
         if volume.filled_record().is_none() {
-            let mut known = volume.record().map_or_else(Vec::new, |record| replicas(&record).cloned().collect());
-            let retired = volume.object.metadata.annotations.as_ref().map(conversion::retired).unwrap_or_default();
-            known.extend(retired.into_iter().filter(|it| it.is_kept).map(|it| it.replica));
-            known.retain(|replica| nodes.contains(&replica.node));
-            for replica in known {
-                if cluster.has_copy(volume.name(), &replica).await? {
-                    return Err(Refusal::NewerCopy(replica.node).into());
-                }
-            }
             let is_image = |origin: &Origin| origin.is_image && origin.volume == volume.name();
             if let Some(Kept { node, .. }) = cluster.find_deleted(&nodes, &is_image).await? {
                 return Err(Refusal::NewerCopy(node).into());
@@ -324,6 +311,13 @@ impl Run {
             Err(failure) if census.present.contains(&own) && cluster.has_node(&own) => return Err(failure),
             Err(_) => false,
         };
+        // Its import has ended since the snapshot, and the replication controller goes on with the copies.
+        if is_present
+            && let Some(record) = volume.record().filter(|record| record.seed.is_some())
+            && Box::pin(self.may_have_copy(&volume, &record, census, gives_up)).await?
+        {
+            return Ok(());
+        }
         let seek = || {
             async move {
                 let _reservation = self.reserve(std::slice::from_ref(claim)).await;
@@ -521,6 +515,10 @@ impl Run {
                 )));
             }
         };
+        if is_mount {
+            // The folder may be that of an export which was withdrawn.
+            cluster.require_no_copy(&volume, nodes).await?;
+        }
         let target = if volume.record().is_some() {
             Target { site: site.clone(), path: cluster.inspect(node, place(site)).await?.path, is_in_place: false }
         } else {

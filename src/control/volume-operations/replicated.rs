@@ -8,17 +8,21 @@ use std::time::Duration;
 use coracle_apimachinery::client::Key;
 use coracle_apimachinery::client::resource::PERSISTENT_VOLUMES;
 use coracle_volume_types::conversion;
-use coracle_volume_types::replicated::{COPIES, Health, Record, Replica, STATUS, State, Status};
+use coracle_volume_types::replicated::{ANY_COPY, COPIES, Health, Record, Replica, STATUS, State, Status};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Failure, Outcome};
 use crate::refusal::Refusal;
+use crate::replication::RequestError;
 use crate::run::{INTERVAL, Run};
 use crate::volume::{Volume, annotation};
 
 /// How long an export may be hindered. It outlasts a failover.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The reason of the claim's event with which the leader withdraws a conversion to a folder.
+pub const NOT_EXPORTED: &str = "NotExported";
 
 /// What an operation does about an export that has not ended.
 #[derive(Debug, PartialEq)]
@@ -85,8 +89,28 @@ impl Volume {
 impl Cluster {
     /// Whether the node has the copy, in whatever state.
     pub async fn has_copy(&self, volume: &str, replica: &Replica) -> Outcome<bool> {
-        let report = self.report(volume, replica).await.map_err(|error| Failure::Interrupted(error.to_string()))?;
-        Ok(report.state != State::Missing)
+        match self.report(volume, replica).await {
+            Ok(report) => Ok(report.state != State::Missing),
+            Err(RequestError::Unsupported(_)) if replica.id == ANY_COPY => Ok(false),
+            Err(error) => Err(Failure::Interrupted(error.to_string())),
+        }
+    }
+
+    /// Fails if one of the nodes has a copy of the volume that is not known to be stale.
+    pub async fn require_no_copy(&self, volume: &Volume, nodes: &[String]) -> Outcome {
+        let mut stale = volume.object.metadata.annotations.as_ref().map(conversion::retired).unwrap_or_default();
+        stale.retain(|it| !it.is_kept || volume.filled_record().is_some());
+        for node in nodes {
+            if let Some(retired) = stale.iter().find(|it| it.replica.node == *node)
+                && self.has_copy(volume.name(), &retired.replica).await?
+            {
+                continue;
+            }
+            if self.has_copy(volume.name(), &Replica { node: node.clone(), id: ANY_COPY.to_owned() }).await? {
+                return Err(Refusal::NewerCopy(node.clone()).into());
+            }
+        }
+        Ok(())
     }
 
     /// Fails transiently if a failover or a conversion may have disturbed the reading of the volumes.

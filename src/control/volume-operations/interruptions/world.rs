@@ -123,6 +123,7 @@ impl World {
                 let reply = reply.unwrap_or_else(|kind| Reply::Failed { kind, message: format!("{kind:?}") });
                 Ok(serde_json::to_vec(&reply).unwrap())
             }
+            ["nodes", _, "proxy", .., "replicas", "copy"] => Ok(br#"{"ticket":0,"state":"missing"}"#.to_vec()),
             ["nodes", node, "proxy", .., READ] => Ok(self.disk(node).read_part(workspace)),
             ["nodes", node, "proxy", .., WRITE] => {
                 self.disk(node).write_part(workspace, body);

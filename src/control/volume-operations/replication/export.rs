@@ -3,29 +3,32 @@
 use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
+use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
 use coracle_controller_runtime::EventType;
 use coracle_controllers::local_path::Site;
 use coracle_controllers::local_path::copies::{export_site, retirement, to_folder};
-use coracle_volume_types::replicated::{Action, Live, PROMOTE, Progress, RECORD, Record, STATUS};
+use coracle_volume_types::conversion::TWO;
+use coracle_volume_types::replicated::{Action, COPIES, Live, PROMOTE, Progress, RECORD, Record, STATUS};
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::secondary::random_name;
 use super::worker::{Current, Worker, set};
 use crate::cluster::{Outcome, listed};
+use crate::former::{encode, leftover};
 use crate::node::bounded;
-use crate::replicated::replicas;
-use crate::volume::{former_copies, place};
+use crate::replicated::{NOT_EXPORTED, replicas};
+use crate::volume::{FormerCopy, former_copies, place};
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(4), Duration::from_secs(300));
-/// A deleted volume is not exported after so many failures, or so long without progress.
+/// An export for no operation is given up after so many failures, or so long without progress.
 const FAILURES_MAX: u32 = 3;
 const STALL_MAX: Duration = Duration::from_secs(600);
 
 /// It lasts no longer than the hold, and a new leader begins anew, so a finished transfer of its name has the present data.
 pub(super) struct Export {
     name: String,
-    /// Where the transfer of that name was ordered to.
+    /// The target of its transfers. It is listed as a former copy from before the first order until the last write.
     site: Option<Site>,
     pub failure: Option<String>,
     failures: u32,
@@ -38,8 +41,8 @@ pub(super) enum ExportStep {
     Wait,
     /// For the primary.
     Order(Action),
-    /// The record is gone.
-    Ended,
+    /// The volume has a new revision, so the pass ends.
+    Written,
 }
 
 impl Export {
@@ -52,7 +55,7 @@ impl Export {
         self.failure = Some(format!("the data could not be copied to a folder: {cause}"));
         self.failures += 1;
         self.next = Instant::now() + self.backoff.delay();
-        (self.name, self.site) = (random_name(), None);
+        self.name = random_name();
     }
 }
 
@@ -73,18 +76,31 @@ impl Worker {
         if is_hopeless && let Some((patch, message)) = surrender(current, record) {
             current.write(&cluster, patch).await?;
             current.event(&cluster, EventType::Warning, "VolumeNotKept", message);
-            return Ok(ExportStep::Ended);
+            return Ok(ExportStep::Written);
+        }
+        let mut patch = Value::Null;
+        if is_hopeless && current.claim.is_some() && !current.has(HELD_BY) {
+            set(&mut patch, COPIES, TWO);
+            current.write(&cluster, patch).await?;
+            let cause = export.failure.clone().or_else(|| self.slot.failure.lock().clone());
+            let cause = cause.as_deref().unwrap_or("the conversion has made no progress");
+            current.event(&cluster, EventType::Warning, NOT_EXPORTED, format!("The volume stays replicated: {cause}"));
+            return Ok(ExportStep::Written);
         }
         let Some(primary) = primary.filter(|_| have_pods_stopped) else { return Ok(ExportStep::Wait) };
         let site = export.site.clone().filter(|site| site.node == *node);
+        let mut former = former_copies(&current.volume);
+        let lies_at = |copy: &FormerCopy, folder: &str| copy.node == *node && copy.folder.as_deref() == Some(folder);
         match (primary.transfer.as_ref().map(|it| (it.name == export.name, &it.progress)), site) {
             (Some((_, Progress::Running)), _) => (export.last_progress, export.failure) = (Instant::now(), None),
             (Some((true, Progress::Done { path })), Some(site)) => match to_folder(&current.volume, &site, path) {
-                Ok(patch) => {
+                Ok(mut patch) => {
+                    former.retain(|copy| !lies_at(copy, &site.folder));
+                    set(&mut patch, FORMER_COPIES, encode(&former));
                     current.write(&cluster, patch).await?;
                     let message = format!("The volume is a plain folder on node {node}");
                     current.event(&cluster, EventType::Normal, "Exported", message);
-                    return Ok(ExportStep::Ended);
+                    return Ok(ExportStep::Written);
                 }
                 Err(error) => export.fail(&error.to_string()),
             },
@@ -92,18 +108,18 @@ impl Worker {
                 export.fail(&format!("node {node}: {}", bounded(message)))
             }
             _ if Instant::now() < export.next => {}
-            (_, Some(site)) => {
+            (_, Some(site)) if former.iter().any(|copy| lies_at(copy, &site.folder)) => {
                 return Ok(ExportStep::Order(Action::Export { name: export.name.clone(), to: place(&site) }));
             }
-            (_, None) => {
+            _ => {
                 // A former copy that still lies there would be replaced, or the new folder removed in its place.
-                let former = former_copies(&current.volume);
-                let is_taken =
-                    |name: &str| former.iter().any(|it| it.node == *node && it.folder.as_deref() == Some(name));
+                let is_taken = |folder: &str| former.iter().any(|copy| lies_at(copy, folder));
                 match export_site(&cluster.api, &current.volume, node, &is_taken).await {
                     Ok(site) => {
-                        (export.name, export.site) = (random_name(), Some(site.clone()));
-                        return Ok(ExportStep::Order(Action::Export { name: export.name.clone(), to: place(&site) }));
+                        former.push(leftover(current.name(), node, place(&site)));
+                        set(&mut patch, FORMER_COPIES, encode(&former));
+                        (export.name, export.site) = (random_name(), Some(site));
+                        return current.write(&cluster, patch).await.map(|()| ExportStep::Written);
                     }
                     Err(error) => export.fail(&error.to_string()),
                 }

@@ -5,13 +5,11 @@
 use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
-use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
+use coracle_apimachinery::volume::HELD_BY;
 use coracle_controller_runtime::EventType;
-use coracle_controllers::local_path::copies::{UNUSED, retirement};
-use coracle_volume_types::Place;
+use coracle_controllers::local_path::copies::{UNUSED, retirement, to_primary};
 use coracle_volume_types::conversion::DEFERRED;
-use coracle_volume_types::replicated::{COPIES, Health, PROMOTE, Progress, RECORD, Record, STATUS, Standing};
-use jiff::Timestamp;
+use coracle_volume_types::replicated::{COPIES, Health, PROMOTE, Progress, RECORD, Record, STATUS, Standing, State};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -21,12 +19,11 @@ use super::pass::Reports;
 use super::secondary::{Obstacle, Search, new_replica, retired_nodes};
 use super::worker::{Current, IDLE_INTERVAL, PASS_INTERVAL, WAIT_INTERVAL, Worker, set};
 use crate::cluster::{Failure, Outcome};
-use crate::former::encode;
 use crate::node::bounded;
 use crate::record::Claim;
 use crate::refusal::Refusal;
-use crate::switch::aside_name;
-use crate::volume::{FormerCopy, Volume, former_copies};
+use crate::replicated::replicas;
+use crate::volume::Volume;
 
 /// The values of [`DEFERRED`]: the import begins when its obstacle is gone, or only while it stops no pod.
 const OBSTRUCTED: &str = "obstructed";
@@ -207,25 +204,36 @@ impl Worker {
         Ok(Duration::ZERO)
     }
 
-    /// After a restore of the store, the import may have ended long ago, so the copies may have the only data.
-    fn end_of_import(&self, current: &Current, record: &Record) -> Value {
-        let is_void = record.incarnation != self.cluster.situation.incarnation || record.standing == Standing::Void;
-        retirement(&current.volume, is_void)
+    /// After a restore of the store, the import may have ended long ago. If its folder is gone, the copies are the volume, and the
+    /// record stays void. Returns the delay of the next pass, or `None` if this one goes on.
+    pub(super) async fn resume_void_import(&self, current: &Current, record: &Record) -> Outcome<Option<Duration>> {
+        let (cluster, node) = (&self.cluster, &record.primary.node);
+        let Some(seed) = &record.seed else { return Ok(None) };
+        if !self.is_void(record) || current.has(HELD_BY) || !cluster.has_node(node) {
+            return Ok(None);
+        }
+        let Ok(folder) = cluster.inspect(node, seed.clone()).await else {
+            let mut patch = Value::Null;
+            current.set_status(&mut patch, Health::Interrupted, format!("node {node} does not respond"));
+            return current.write(cluster, patch).await.map(|()| Some(WAIT_INTERVAL));
+        };
+        let reports = Reports::collect(cluster, current.name(), record).await;
+        if folder.exists || replicas(record).all(|replica| reports.state(replica) == Some(&State::Missing)) {
+            return Ok(None);
+        }
+        let mut patch = to_primary(&current.volume, node, cluster.node(node).ok().as_ref());
+        let filled = Record { serial: record.serial + 1, standing: Standing::Void, seed: None, ..record.clone() };
+        set(&mut patch, RECORD, json!(filled).to_string());
+        current.set_status(&mut patch, Health::Interrupted, String::new());
+        current.write(cluster, patch).await.map(|()| Some(Duration::ZERO))
     }
-}
 
-/// Adds to the last write of an import that its folder is a former copy which has expired.
-pub(super) fn retire_seed(patch: &mut Value, current: &Current, node: &str, seed: &Place) {
-    let (mut copies, now) = (former_copies(&current.volume), Timestamp::now());
-    copies.push(FormerCopy {
-        node: node.to_owned(),
-        base: seed.base.clone(),
-        aside: aside_name(current.name()),
-        folder: Some(seed.folder.clone()),
-        since: now,
-        expires: Some(now),
-        exchange: None,
-        interim: false,
-    });
-    set(patch, FORMER_COPIES, encode(&copies));
+    fn is_void(&self, record: &Record) -> bool {
+        record.incarnation != self.cluster.situation.incarnation || record.standing == Standing::Void
+    }
+
+    /// Under a void record, the copies may have writes that the folder lacks.
+    fn end_of_import(&self, current: &Current, record: &Record) -> Value {
+        retirement(&current.volume, self.is_void(record))
+    }
 }

@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::volume::FORMER_COPIES;
 use coracle_controller_runtime::Recorder;
 use coracle_interruptions::{Call, Process, Rejection, Served, Store, Trial, interrupt_everywhere};
 use coracle_volume_types::conversion::{self, Annotations, RETIRED, TWO};
 use coracle_volume_types::replicated::{
-    Action, COPIES, Disk, Endpoint, Health, Link, Live, MOUNTS, Overview, Progress, Report, Request, STATUS, Standing,
-    State, Transfer,
+    Action, COPIES, Disk, Endpoint, Health, Link, Live, MOUNTS, Overview, Progress, RECORD, Record, Report, Request,
+    STATUS, Standing, State, Transfer,
 };
+use coracle_volume_types::{Reply, WORK};
 use futures::FutureExt;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -43,6 +45,7 @@ struct World {
     writes: u64,
     tickets: BTreeMap<String, u64>,
     requests: u64,
+    fails_exports: bool,
 }
 
 impl World {
@@ -99,6 +102,8 @@ impl World {
         let response = match call.segments()[..] {
             ["nodes", _, .., "overview"] if call.uri.query().is_some() => return Err(Rejection::Stalled),
             ["nodes", _, .., "overview"] => json!(Overview { free_bytes: u64::MAX, ..Overview::default() }),
+            // The only folder that the controller inspects is a seed, which is gone.
+            ["nodes", _, .., WORK] => json!(Reply::Found { inode: None, path: String::new(), free_bytes: None }),
             ["nodes", _, .., "paths"] => json!({}),
             ["nodes", node, .., "copy"] => json!(self.report(node, serde_json::from_slice(&call.body).unwrap())),
             _ => serde_json::from_slice(&self.store.serve(call)?).unwrap_or_default(),
@@ -126,6 +131,7 @@ impl World {
 
     fn perform(&mut self, node: &str, id: &str, action: Action) {
         let is_used = self.store.get("pods", "db").is_some();
+        let former = self.volume().former_copies();
         let done = |name, path: &str| Some(Transfer { name, progress: Progress::Done { path: path.to_owned() } });
         match (action, self.copies.get_mut(node).filter(|copy| copy.id == id)) {
             (Action::Create { bytes }, None) => {
@@ -146,7 +152,12 @@ impl World {
                 (copy.live.is_mounted, copy.live.mounted_bytes) = (true, copy.live.backing_bytes);
                 copy.live.transfer = done(name, "");
             }
+            (Action::Export { name, .. }, Some(copy)) if self.fails_exports => {
+                copy.live.transfer = Some(Transfer { name, progress: Progress::Failed { message: "no room".into() } });
+            }
             (Action::Export { name, to }, Some(copy)) => {
+                let is_listed = former.iter().any(|it| it.folder.as_ref() == Some(&to.folder));
+                self.trial.require(is_listed, "the target of the export is not recorded");
                 self.trial.require(!is_used, "the volume was exported while the pod ran");
                 let path = format!("/storage/{}", to.folder);
                 self.folders.insert(path.clone(), copy.writes);
@@ -232,6 +243,9 @@ async fn convert_and_back(trial: Trial) {
     trial.require(matches!(&former[..], [seed] if seed.expires.is_some()), "the folder is not listed for removal");
     convert(&world, Value::Null, World::is_folder).await;
     trial.require(world.lock().copies.is_empty(), "a copy is left");
+    let volume = world.lock().volume();
+    let is_listed = volume.former_copies().iter().any(|it| it.folder.as_ref() == Some(&volume.site.folder));
+    trial.require(!is_listed, "the volume's own folder is listed for removal");
 }
 
 #[test]
@@ -253,4 +267,29 @@ async fn an_idle_replicated_volume_causes_no_write_and_only_the_polls() {
     sleep(Duration::from_secs(40)).await;
     assert!(world.lock().is_replicated());
     assert_eq!(state(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_pod_gets_the_copies_back_if_the_export_keeps_failing() {
+    let world = Arc::new(Mutex::new(World { fails_exports: true, ..World::new(Trial::default()) }));
+    tokio::spawn(lead(Trial::default(), world.clone()));
+    convert(&world, TWO.into(), World::is_replicated).await;
+    convert(&world, Value::Null, |world| world.annotations().contains_key(COPIES)).await;
+    assert!(world.lock().annotations().contains_key(COPIES));
+    assert!(world.lock().store.get("pods", "db").is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_from_during_the_import_keeps_the_copies_once_the_folder_is_gone() {
+    let world = Arc::new(Mutex::new(World::new(Trial::default())));
+    let seed = world.lock().volume().place();
+    tokio::spawn(lead(Trial::default(), world.clone()));
+    convert(&world, TWO.into(), World::is_replicated).await;
+    let filled = world.lock().volume().record().unwrap();
+    let earlier = json!(Record { incarnation: filled.incarnation + 1, seed: Some(seed), ..filled.clone() }).to_string();
+    let patch = json!({"metadata": {"annotations": {RECORD: earlier, FORMER_COPIES: null}}});
+    world.lock().store.merge(VOLUMES, "", "pvc-data", &patch);
+    sleep(TICK * 20).await;
+    assert!(world.lock().is_replicated());
+    assert_eq!(world.lock().volume().filled_record().unwrap().primary, filled.primary);
 }

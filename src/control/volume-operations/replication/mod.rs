@@ -55,7 +55,7 @@ use futures::future::BoxFuture;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-pub(crate) use self::nodes::NewCopy;
+pub(crate) use self::nodes::{NewCopy, RequestError};
 use self::signals::{Signals, Slot};
 use self::worker::Worker;
 use crate::Host;

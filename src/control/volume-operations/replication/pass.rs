@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use coracle_apimachinery::volume::HELD_BY;
+use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
 use coracle_controller_runtime::EventType;
 use coracle_controllers::local_path::copies::to_primary;
 use coracle_volume_types::conversion::{self, RETIRED, Retired};
@@ -17,14 +17,15 @@ use tokio::time::Instant;
 
 use super::export::ExportStep;
 use super::growth::Size;
-use super::import::retire_seed;
 use super::nodes::RequestError;
 use super::plan::{Facts, Plan, plan};
 use super::secondary::Search;
 use super::users::Belonging;
 use super::worker::{Current, IDLE_INTERVAL, PASS_INTERVAL, WAIT_INTERVAL, Worker, set};
 use crate::cluster::{Cluster, Outcome};
+use crate::former::{encode, leftover};
 use crate::replicated::replicas;
+use crate::volume::former_copies;
 
 /// How long a pass waits for its orders. While the copies are filled no pod depends on the next pass, so it waits for their end.
 const ORDER_WAIT: Duration = Duration::from_secs(5);
@@ -43,7 +44,7 @@ struct Inquiry {
 }
 
 impl Reports {
-    async fn collect(cluster: &Cluster, volume: &str, record: &Record) -> Self {
+    pub async fn collect(cluster: &Cluster, volume: &str, record: &Record) -> Self {
         let all: Vec<Replica> = replicas(record).cloned().collect();
         let requests: Vec<_> = all.iter().map(|replica| cluster.report(volume, replica).boxed()).collect();
         let responses = join_all(requests).await;
@@ -54,7 +55,7 @@ impl Reports {
         self.0.iter().find(|(own, _)| own == replica)?.1.as_ref().ok()
     }
 
-    fn state(&self, replica: &Replica) -> Option<&State> {
+    pub fn state(&self, replica: &Replica) -> Option<&State> {
         self.of(replica).map(|report| &report.state)
     }
 
@@ -82,6 +83,9 @@ impl Worker {
     /// Returns the delay of the next pass.
     pub(super) async fn pass(&mut self, current: &Current, record: &Record) -> Outcome<Duration> {
         let wants_folder = !current.has(COPIES) || current.has(HELD_BY);
+        if let Some(delay) = self.resume_void_import(current, record).boxed().await? {
+            return Ok(delay);
+        }
         if wants_folder && record.seed.is_some() {
             return self.cancel_import(current, record).await;
         }
@@ -96,7 +100,7 @@ impl Worker {
         if inquiry.is_exporting {
             let primary = reports.live(&record.primary).filter(|_| is_serving);
             match self.advance_export(current, record, primary).boxed().await? {
-                ExportStep::Ended => return Ok(Duration::ZERO),
+                ExportStep::Written => return Ok(Duration::ZERO),
                 ExportStep::Order(action) => plan.orders.push((record.primary.clone(), action)),
                 ExportStep::Wait => {}
             }
@@ -187,7 +191,9 @@ impl Worker {
         if new.seed.is_none() && (old.seed.is_some() || new.primary != old.primary) {
             patch = to_primary(&current.volume, &new.primary.node, self.cluster.node(&new.primary.node).ok().as_ref());
             if let Some(seed) = &old.seed {
-                retire_seed(&mut patch, current, &old.primary.node, seed);
+                let mut copies = former_copies(&current.volume);
+                copies.push(leftover(current.name(), &old.primary.node, seed.clone()));
+                set(&mut patch, FORMER_COPIES, encode(&copies));
             }
         }
         if !plan.orders.is_empty() || new != old {
@@ -236,7 +242,7 @@ impl Worker {
             let wait = if old.seed.is_some() { Duration::MAX } else { ORDER_WAIT };
             self.orders.send(&self.cluster, &self.slot, orders, wait).await;
         }
-        self.cluster.delete_strays(current, new).await
+        self.delete_strays(current, new).await
     }
 }
 

@@ -28,6 +28,15 @@ const GROUP_MAX: usize = 32;
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A placement reads the whole cluster, so its result serves several passes.
 const VERDICT_AGE_MAX: Duration = Duration::from_secs(3);
+/// A controller of any kind may name another node for each successor, so their deletion ends until the primary changes.
+const STRAY_ROUNDS_MAX: u32 = 10;
+
+/// How often pods on other nodes were deleted, since the copy with this ID became the primary.
+#[derive(Default)]
+pub(super) struct Strays {
+    primary: String,
+    rounds: u32,
+}
 
 /// On which copy a volume should be the primary.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -140,6 +149,34 @@ impl Worker {
         self.verdicts.0.push((node.to_owned(), Instant::now(), verdict.clone()));
         verdict
     }
+
+    /// Deletes the pods that a controller replaces on the primary's node, without waiting for their own. They cannot write any more.
+    pub(super) async fn delete_strays(&mut self, current: &Current, record: &Record) -> Outcome {
+        if record.seed.is_some() || record.standing == Standing::Void {
+            return Ok(());
+        }
+        let cluster = &self.cluster;
+        let mut strays = cluster.users(current.claim.as_slice());
+        // The successor of a pod whose template names the node would be a stray too.
+        strays.retain(|user| is_stray(user, &record.primary.node) && cluster.pinned_node(&user.object).is_none());
+        if self.strays.primary != record.primary.id {
+            self.strays = Strays { primary: record.primary.id.clone(), rounds: 0 };
+        }
+        if strays.is_empty() || self.strays.rounds >= STRAY_ROUNDS_MAX {
+            return Ok(());
+        }
+        // In a new term, the cache of pods may be ahead of that of volumes.
+        let latest = replicated::record(&cluster.api.get(&PERSISTENT_VOLUMES, &current.object.key).await?);
+        if latest.is_none_or(|latest| latest.primary != record.primary) {
+            return Ok(());
+        }
+        for User { object, .. } in strays {
+            cluster.delete_pod(&object.key, &object.uid, 0).await?;
+            tracing::info!(pod = %object.key, volume = current.name(), "deleted a pod whose volume is on another node");
+        }
+        self.strays.rounds += 1;
+        Ok(())
+    }
 }
 
 impl Cluster {
@@ -188,29 +225,6 @@ impl Cluster {
             let may_serve = [CLUSTER_RESTORED, NOT_SEEN_SINCE_RESTORE, SERVER_ISOLATED].map(Some);
             ready.status != "True" && !may_serve.contains(&ready.reason.as_deref())
         })
-    }
-
-    /// Deletes the pods that a controller replaces on the primary's node, without waiting for their own. They cannot write any more.
-    pub(super) async fn delete_strays(&self, current: &Current, record: &Record) -> Outcome {
-        if record.seed.is_some() || record.standing == Standing::Void {
-            return Ok(());
-        }
-        let mut strays = self.users(current.claim.as_slice());
-        // The successor of a pod whose template names the node would be a stray too.
-        strays.retain(|user| is_stray(user, &record.primary.node) && self.pinned_node(&user.object).is_none());
-        if strays.is_empty() {
-            return Ok(());
-        }
-        // In a new term, the cache of pods may be ahead of that of volumes.
-        let latest = replicated::record(&self.api.get(&PERSISTENT_VOLUMES, &current.object.key).await?);
-        if latest.is_none_or(|latest| latest.primary != record.primary) {
-            return Ok(());
-        }
-        for User { object, .. } in strays {
-            self.delete_pod(&object.key, &object.uid, 0).await?;
-            tracing::info!(pod = %object.key, volume = current.name(), "deleted a pod whose volume is on another node");
-        }
-        Ok(())
     }
 }
 

@@ -20,7 +20,7 @@ use super::import::Attempts;
 use super::orders::Orders;
 use super::secondary::Search;
 use super::signals::Slot;
-use super::users::{Stopping, Verdicts};
+use super::users::{Stopping, Strays, Verdicts};
 use crate::cluster::{Cluster, Failure, Outcome, decode};
 use crate::former::owner;
 use crate::record::Claim;
@@ -44,6 +44,7 @@ pub(super) struct Worker {
     pub search: Search,
     pub verdicts: Verdicts,
     pub stopping: Stopping,
+    pub strays: Strays,
     pub attempts: Attempts,
     pub export: Option<Export>,
     pub refused_growth: Option<Refusal>,
@@ -110,9 +111,21 @@ impl Current {
 
 impl Worker {
     pub fn new(cluster: Arc<Cluster>, slot: Arc<Slot>) -> Self {
-        let (orders, search, verdicts, stopping, attempts) = Default::default();
+        let (orders, search, verdicts, stopping, strays, attempts) = Default::default();
         let (interrupted_since, export, refused_growth) = (None, None, None);
-        Self { cluster, slot, interrupted_since, orders, search, verdicts, stopping, attempts, export, refused_growth }
+        Self {
+            cluster,
+            slot,
+            interrupted_since,
+            orders,
+            search,
+            verdicts,
+            stopping,
+            strays,
+            attempts,
+            export,
+            refused_growth,
+        }
     }
 
     pub async fn run(mut self) {

@@ -3,17 +3,17 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use coracle_apimachinery::client::resource::{NODES, PERSISTENT_VOLUMES, PODS};
+use coracle_apimachinery::client::resource::{EVENTS, NODES, PERSISTENT_VOLUMES, PODS};
 use coracle_apimachinery::volume::{HELD_BY, claim_names};
 use coracle_apimachinery::{conditions, json};
 use coracle_server::admin::endpoints;
 use coracle_volume_operations::record::Claim;
-use coracle_volume_operations::replicated::{self, describe, replicas};
+use coracle_volume_operations::replicated::{self, NOT_EXPORTED, describe, replicas};
 use coracle_volume_operations::volume::Volume;
 use coracle_volume_types::conversion::{DEFERRED, TWO};
 use coracle_volume_types::replicated::{COPIES, Health, OVERVIEW_PATH, Overview, PROMOTE};
 use http::Method;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use k8s_openapi::api::core::v1::{Event, Node, PersistentVolume, Pod};
 
 use super::follow::{OUTAGE_TIMEOUT, Session, unless};
 use super::list::quantity;
@@ -22,6 +22,8 @@ use crate::cli::terminal;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a state may last that only a person may be able to end.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// An event is written a moment after the change that it explains.
+const EVENT_DELAY: Duration = Duration::from_secs(2);
 /// The leader's writes of the status can overtake that of a command.
 const WRITE_ATTEMPTS: usize = 20;
 const VOTERS_MIN: usize = 3;
@@ -32,11 +34,14 @@ impl Session {
     /// Converts a volume in either direction, and returns the result for people.
     pub(super) fn replicate(&self, claim: &Claim, is_wanted: bool, is_confirmed: bool) -> anyhow::Result<String> {
         let volume = self.volume(claim)?;
+        let earlier_failure = self.export_failure(&volume)?;
         // The leader has put a deferred conversion off, and retries it at once without that mark.
         if volume.wants_copies() != is_wanted || annotation(&self.current(&volume)?, DEFERRED).is_some() {
             let has_copies = volume.record().is_some_and(|record| record.seed.is_none());
             if is_wanted && !has_copies {
                 self.require_replicable(&volume)?;
+            } else if !is_wanted && has_copies {
+                self.require_exportable(&volume)?;
             }
             // Otherwise this only withdraws a conversion.
             if has_copies != is_wanted {
@@ -51,8 +56,13 @@ impl Session {
             })?;
         }
         let last = self.await_volume(&volume, &|now| {
-            ensure!(annotation(now, COPIES).is_some() == is_wanted, "another command has withdrawn the conversion");
-            Ok(is_converted(now, is_wanted))
+            if annotation(now, COPIES).is_some() == is_wanted {
+                return Ok(is_converted(now, is_wanted));
+            }
+            std::thread::sleep(EVENT_DELAY);
+            let failure = self.export_failure(&volume)?.filter(|event| Some(event) != earlier_failure.as_ref());
+            let message = failure.and_then(|event| event.message);
+            bail!("{}", terminal::escape(message.as_deref().unwrap_or("the conversion was withdrawn")))
         })?;
         let Some(record) = replicated::record(&last) else {
             return Ok(format!("{claim} is a plain directory on node {}.", self.volume(claim)?.site.node));
@@ -124,8 +134,7 @@ impl Session {
             "replication needs {VOTERS_MIN} servers, of which one may be a witness, but the cluster has {voters}"
         );
         let (claim, own, capacity) = (&volume.claim, &volume.site.node, volume.capacity());
-        let used = self.evidence().volume_sizes.iter().find(|it| it.volume == volume.name()).and_then(|it| it.bytes);
-        if let Some(used) = used.filter(|used| *used >= capacity) {
+        if let Some(used) = self.used_bytes(volume).filter(|used| *used >= capacity) {
             let (used, capacity) = (quantity(used), quantity(capacity));
             bail!("{claim} uses {used}, but its size of {capacity} would become a limit; raise the claim's request");
         }
@@ -151,9 +160,46 @@ impl Session {
         )
     }
 
+    /// Refuses only a known lack of room, since this is also the way out for a node that is unfit for copies.
+    fn require_exportable(&self, volume: &Volume) -> anyhow::Result<()> {
+        let (claim, node) = (&volume.claim, &volume.site.node);
+        if let (Some(used), Ok(Overview { obstacle: None, free_bytes, .. })) =
+            (self.used_bytes(volume), self.overview(node))
+        {
+            ensure!(
+                free_bytes >= used,
+                "{claim} uses {}, but node {node} has room for a directory of only {}; make room first",
+                quantity(used),
+                quantity(free_bytes)
+            );
+        }
+        Ok(())
+    }
+
+    /// The latest event with which the leader has withdrawn a conversion to a directory.
+    fn export_failure(&self, volume: &Volume) -> anyhow::Result<Option<Event>> {
+        let mut found = Vec::new();
+        self.scan(&EVENTS, &volume.claim.namespace, &mut |item| {
+            let event: Event = item.decode()?;
+            let is_about_claim = event.involved_object.name.as_ref() == Some(&volume.claim.name);
+            if event.reason.as_deref() == Some(NOT_EXPORTED) && is_about_claim {
+                found.push(event);
+            }
+            Ok(())
+        })?;
+        Ok(found.into_iter().max_by_key(|event| event.last_timestamp.clone()))
+    }
+
+    fn used_bytes(&self, volume: &Volume) -> Option<u64> {
+        self.evidence().volume_sizes.iter().find(|it| it.volume == volume.name()).and_then(|it| it.bytes)
+    }
+
+    fn overview(&self, node: &str) -> anyhow::Result<Overview> {
+        self.client.call(Method::GET, &format!("{}/proxy{OVERVIEW_PATH}", NODES.object("", node)), &())
+    }
+
     fn require_room(&self, node: &str, bytes: u64) -> anyhow::Result<()> {
-        let path = format!("{}/proxy{OVERVIEW_PATH}", NODES.object("", node));
-        let Overview { obstacle, free_bytes, .. } = self.client.call(Method::GET, &path, &())?;
+        let Overview { obstacle, free_bytes, .. } = self.overview(node)?;
         if let Some(obstacle) = obstacle {
             bail!("{obstacle}");
         }
