@@ -28,9 +28,10 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 /// A resync may take 200 MiB/s, and keeps 8 MiB/s while the volume is busy. A disk that hangs for 60 s counts as failed.
 const DISK_OPTIONS: &str = "--fencing=resource-and-stonith --on-io-error=detach --resync-rate=32768 --c-fill-target=4096 \
     --c-min-rate=8192 --c-max-rate=204800 --disk-timeout=600";
-/// A silent peer is lost after 3 to 6 s, and one whose disk stalls after `ko-count` times `timeout`, which is 30 s.
-/// `timeout` and `ping-timeout` are in tenths of a second.
-const NET_OPTIONS: &str = "--protocol=C --ping-int=3 --ping-timeout=30 --connect-int=3 --timeout=25 --ko-count=12 \
+/// A silent peer is lost after 3 to 8 s, and one whose disk stalls after `ko-count` times `timeout`, which is 30 s.
+/// `timeout` and `ping-timeout` are in tenths of a second. The first must be longer: a blocked sender pings anew after each
+/// `timeout`, which restarts the wait for the response.
+const NET_OPTIONS: &str = "--protocol=C --ping-int=3 --ping-timeout=30 --connect-int=3 --timeout=50 --ko-count=6 \
     --cram-hmac-alg=sha256";
 
 pub(crate) struct Drbd;
