@@ -131,7 +131,8 @@ impl Worker {
         Ok(match plan.health {
             Health::Replicated if is_steady && !is_waiting => IDLE_INTERVAL,
             Health::Replicated if is_steady => WAIT_INTERVAL,
-            Health::OneCopy if is_steady && record.secondary.is_none() => WAIT_INTERVAL,
+            // These last as long as a machine is away, and its poll reports its return.
+            Health::OneCopy | Health::Unobserved | Health::Undecided if is_steady => WAIT_INTERVAL,
             _ => PASS_INTERVAL,
         })
     }
