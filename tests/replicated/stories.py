@@ -12,8 +12,6 @@ from workloads import Claim, Writer, await_no_devices, require_all
 
 # FREEZE_MAX of the product, and the time to notice the lost peer and to give up.
 FREEZE_BOUND_SECONDS = 45 + 30
-# A frozen volume pauses for longer than this; a guest on busy cores does not.
-UNNOTICED_PAUSE_SECONDS = 5
 HELPER = "/sys/module/drbd/parameters/usermode_helper"
 
 type Story = Callable[[Cluster, str], None]
@@ -79,17 +77,20 @@ def drain(cluster: Cluster, namespace: str) -> None:
 def restart(cluster: Cluster, namespace: str) -> None:
     """Neither a restart nor a kill of Coracle interrupts the I/O."""
     writer = started_writer(cluster, namespace)
-    start = time.time()
-    for guest in (writer.claim.primary(), writer.claim.secondary()):
+    guests = writer.claim.primary(), writer.claim.secondary()
+
+    def transitions() -> list[str]:
+        return [guest.run("dmesg | grep -E 'drbd.*(conn|susp|role)\\('") for guest in guests]
+
+    before = transitions()
+    for guest in guests:
         for signal in ("TERM", "KILL"):
             cluster.stop(guest, signal)
             writer.await_service()
             cluster.start(guest)
             cluster.await_ready(guest)
             require_replicated(writer)
-    pause = writer.longest_pause(start)
-    print(f"  the longest pause was {pause:.1f} s")
-    assert pause < UNNOTICED_PAUSE_SECONDS
+    assert transitions() == before, "the kernels have lost their connection"
     assert len({ack.writer for ack in writer.acks()}) == 1, "the writer was restarted"
 
 
