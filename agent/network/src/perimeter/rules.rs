@@ -194,8 +194,11 @@ impl Table<'_> {
         // The clients of Services would get this node's address, which the peer trusts.
         let opening = [self.replicas("replicas", peers, |_| true), to_ports, state(STATE_NEW)].concat();
         self.chain("replication-forward", Some(NF_FORWARD), vec![rule(&[&opening, &[Expr::Drop]])]);
-        let mut leaving = vec![rule(&[&opening, &[Expr::WasDnat, Expr::Drop]])];
-        leaving.extend(self.segment_limits(config).map(|[_, outgoing]| outgoing));
+        // The node's own connections have their final destination only after destination NAT.
+        let hook = Some(Hook { kind: "filter", number: NF_OUTPUT, priority: libc::NF_IP_PRI_FILTER });
+        let rules = vec![rule(&[&opening, &[Expr::WasDnat, Expr::Drop]])];
+        self.ruleset.chains.insert("replication-services".into(), Chain { hook, rules });
+        let mut leaving = Vec::from_iter(self.segment_limits(config).map(|[_, outgoing]| outgoing));
         // Without the route to the peer's range, the default route would take these packets in clear.
         let to_tunnelled = self.replicas("tunnelled-replicas", peers, |peer| !is_routed(peer));
         leaving.push(rule(&[&to_tunnelled, &is_tcp, &[Expr::Goto(TO_REPLICA.into())]]));
