@@ -132,7 +132,8 @@ fn the_documented_graph_is_the_real_one() {
 fn the_api_server_and_the_agent_do_not_depend_on_each_other() {
     let graph = real();
     let (server, agent) = (below(&graph, "apiserver"), below(&graph, "agent"));
-    assert_eq!(server.intersection(&agent).collect::<Vec<_>>(), ["apimachinery", "common", "http", "schema", "tasks"]);
+    let shared = ["apimachinery", "common", "http", "schema", "tasks", "volume-types"];
+    assert_eq!(server.intersection(&agent).collect::<Vec<_>>(), shared);
     assert!(!below(&graph, "node").contains("apiserver"));
 }
 
