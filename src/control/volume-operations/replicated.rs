@@ -23,6 +23,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason of the claim's event with which the leader withdraws a conversion to a folder.
 pub const NOT_EXPORTED: &str = "NotExported";
+/// The value of [`conversion::DEFERRED`] with which the leader gives up an import: it is then tried only while it stops no pod.
+pub const IMPORT_FAILED: &str = "failed";
 
 /// What an operation does about an export that has not ended.
 #[derive(Debug, PartialEq)]

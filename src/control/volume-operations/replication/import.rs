@@ -22,12 +22,11 @@ use crate::cluster::{Failure, Outcome};
 use crate::node::bounded;
 use crate::record::Claim;
 use crate::refusal::Refusal;
-use crate::replicated::replicas;
+use crate::replicated::{IMPORT_FAILED, replicas};
 use crate::volume::Volume;
 
-/// The values of [`DEFERRED`]: the import begins when its obstacle is gone, or only while it stops no pod.
+/// The value of [`DEFERRED`] with which the import begins when its obstacle is gone.
 const OBSTRUCTED: &str = "obstructed";
-const FAILED: &str = "failed";
 /// After so many failures in a row, the pods get the folder back.
 const ATTEMPTS_MAX: u32 = 3;
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(4), Duration::from_secs(300));
@@ -42,7 +41,7 @@ const REFUSAL_MAX: Duration = Duration::from_secs(120);
 pub(super) struct Attempts {
     failures: u32,
     backoff: Backoff,
-    /// Of the next attempt, and of the next round after [`FAILED`].
+    /// Of the next attempt, and of the next round after [`IMPORT_FAILED`].
     next: Instant,
     next_round: Instant,
     waits_for_retired_since: Option<Instant>,
@@ -96,7 +95,7 @@ impl Worker {
 
     /// How long the next attempt must wait.
     fn retry_delay(&self, current: &Current, claim: &Claim) -> Option<Duration> {
-        let has_failed = current.annotations.get(DEFERRED).is_some_and(|why| why == FAILED);
+        let has_failed = current.annotations.get(DEFERRED).is_some_and(|why| why == IMPORT_FAILED);
         if has_failed && !self.cluster.users(std::slice::from_ref(claim)).is_empty() {
             return Some(IDLE_INTERVAL);
         }
@@ -189,7 +188,7 @@ impl Worker {
         let mut patch = self.end_of_import(current, record);
         let gives_up = self.attempts.failures + 1 >= ATTEMPTS_MAX && !current.has(UNUSED);
         if gives_up {
-            set(&mut patch, DEFERRED, FAILED);
+            set(&mut patch, DEFERRED, IMPORT_FAILED);
             detail += "; it stays a plain folder while pods use it, or until `coracle volume replicate` is repeated";
         }
         current.set_status(&mut patch, Health::Converting, detail.clone());

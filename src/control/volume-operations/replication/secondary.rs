@@ -118,14 +118,15 @@ impl Cluster {
         }
     }
 
-    /// A copy on a node that has none of this volume, not even a retired one.
+    /// A copy on a node that has none of this volume, not even a retired one. It needs no three voters: a second copy protects the
+    /// data even where no failover could be decided.
     pub(super) async fn new_secondary(
         &self,
         current: &Current,
         primary: &str,
         bytes: u64,
     ) -> Result<Replica, Obstacle> {
-        self.require_quorum()?;
+        self.require_version()?;
         let mut except = retired_nodes(current)?;
         except.extend(conversion::record(&current.annotations).and_then(|record| record.secondary).map(|it| it.node));
         let group = current.claim.as_ref().map(|claim| self.replicated_group(claim)).unwrap_or_default();

@@ -274,7 +274,11 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
             return done(args.output, &format!("The operation {name} is removed."));
         }
     };
-    session.perform(&order)
+    let code = session.perform(&order)?;
+    if let Order::Restore(restore) = &order {
+        session.note_filling(restore);
+    }
+    Ok(code)
 }
 
 /// Has the leader perform an operation, and prints its results.

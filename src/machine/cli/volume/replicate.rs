@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use coracle_apimachinery::client::resource::{EVENTS, NODES, PERSISTENT_VOLUMES, PODS};
+use coracle_apimachinery::client::resource::{EVENTS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS};
 use coracle_apimachinery::volume::{HELD_BY, claim_names};
 use coracle_apimachinery::{conditions, json};
 use coracle_server::admin::endpoints;
-use coracle_volume_operations::record::Claim;
-use coracle_volume_operations::replicated::{self, NOT_EXPORTED, describe, replicas};
+use coracle_volume_operations::record::{Claim, Restore};
+use coracle_volume_operations::replicated::{self, IMPORT_FAILED, NOT_EXPORTED, describe, replicas};
 use coracle_volume_operations::volume::Volume;
 use coracle_volume_types::conversion::{DEFERRED, TWO};
 use coracle_volume_types::replicated::{COPIES, Health, OVERVIEW_PATH, Overview, PROMOTE};
@@ -29,6 +29,7 @@ const WRITE_ATTEMPTS: usize = 20;
 const VOTERS_MIN: usize = 3;
 /// Nodes whose obstacles a refusal names.
 const NAMED_MAX: usize = 5;
+const MIB: u64 = 1 << 20;
 
 impl Session {
     /// Converts a volume in either direction, and returns the result for people.
@@ -56,6 +57,10 @@ impl Session {
             })?;
         }
         let last = self.await_volume(&volume, &|now| {
+            if is_wanted && annotation(now, DEFERRED).is_some_and(|why| why == IMPORT_FAILED) {
+                let detail = replicated::status(now).map(|status| status.detail).unwrap_or_default();
+                bail!("{claim} is not replicated: {}", terminal::escape(detail));
+            }
             if annotation(now, COPIES).is_some() == is_wanted {
                 return Ok(is_converted(now, is_wanted));
             }
@@ -100,10 +105,10 @@ impl Session {
         self.annotate(&volume, &[(PROMOTE, Some(node))], &require_undecided)?;
         let followed = self.await_volume(&volume, &|now| {
             let health = replicated::status(now).filter(|_| annotation(now, PROMOTE).is_none()).map(|it| it.health);
-            ensure!(
-                health != Some(Health::Undecided),
-                "the copy on node {node} is missing or incomplete; use the other one, or `coracle volume restore {claim}`"
-            );
+            if health == Some(Health::Undecided) {
+                ensure!(self.responds(node), "node {node} does not respond or is not ready; bringing it back loses nothing");
+                bail!("the copy on node {node} is missing or incomplete; use the other one, or `coracle volume restore {claim}`");
+            }
             Ok(health.is_some_and(serves))
         });
         if followed.is_err() {
@@ -112,14 +117,46 @@ impl Session {
         }
         let primary = replicated::record(&followed?).map(|record| record.primary);
         ensure!(primary.as_ref() == Some(chosen), "the choice was not used, because another copy of {claim} serves");
-        Ok(success)
+        if others.is_empty() {
+            return Ok(success);
+        }
+        Ok(format!(
+            "{success} The copy on node {others} is kept like a deleted volume, for a day after that machine returns."
+        ))
+    }
+
+    /// Names the restored claims whose copies are not filled yet. The restore has succeeded, so a failure here is left out.
+    pub(super) fn note_filling(&self, restore: &Restore) {
+        for Claim { namespace, name } in &restore.claims {
+            let claim =
+                Claim { namespace: namespace.clone(), name: restore.new_claim.as_ref().unwrap_or(name).clone() };
+            if self
+                .volume(&claim)
+                .is_ok_and(|it| it.wants_copies() && it.record().is_none_or(|record| record.seed.is_some()))
+            {
+                eprintln!(
+                    "The pods of {claim} start when its new copies are filled; `coracle volume ls` shows the state."
+                );
+            }
+        }
+    }
+
+    fn responds(&self, node: &str) -> bool {
+        let found = self.client.call::<Node>(Method::GET, &NODES.object("", node), &());
+        let status = found.ok().and_then(|it| it.status).unwrap_or_default();
+        conditions::is_true(&status.conditions, "Ready") && self.overview(node).is_ok()
     }
 
     fn volume(&self, claim: &Claim) -> anyhow::Result<Volume> {
         let found = self.volumes(Some(&claim.namespace))?.into_iter().find(|volume| volume.claim == *claim);
-        found.filter(|volume| !volume.is_host && !volume.site.is_shared).with_context(|| {
-            format!("the claim {claim} does not exist, or has no local-path or replicated volume of one node")
-        })
+        if let Some(volume) = found.filter(|volume| !volume.is_host && !volume.site.is_shared) {
+            return Ok(volume);
+        }
+        let path = PERSISTENT_VOLUME_CLAIMS.object(&claim.namespace, &claim.name);
+        let request = unless(404, self.client.call::<serde_json::Value>(Method::GET, &path, &()))?;
+        let request = request.with_context(|| format!("the claim {claim} does not exist"))?;
+        ensure!(request["status"]["phase"] != "Pending", "the claim {claim} is Pending, and has no volume yet");
+        bail!("the claim {claim} has no local-path or replicated volume of one node")
     }
 
     fn current(&self, volume: &Volume) -> anyhow::Result<PersistentVolume> {
@@ -134,9 +171,14 @@ impl Session {
             "replication needs {VOTERS_MIN} servers, of which one may be a witness, but the cluster has {voters}"
         );
         let (claim, own, capacity) = (&volume.claim, &volume.site.node, volume.capacity());
-        if let Some(used) = self.used_bytes(volume).filter(|used| *used >= capacity) {
-            let (used, capacity) = (quantity(used), quantity(capacity));
-            bail!("{claim} uses {used}, but its size of {capacity} would become a limit; raise the claim's request");
+        if let Some(used) = self.used_bytes(volume).filter(|used| *used >= room(capacity)) {
+            bail!(
+                "{claim} uses {}, but a file system of its size, {}, has room for only {}; raise the claim's request to {}Mi",
+                quantity(used),
+                quantity(capacity),
+                quantity(room(capacity)),
+                sufficient_size(used).div_ceil(MIB)
+            );
         }
         self.require_room(own, capacity).with_context(|| format!("node {own} cannot hold a copy of {claim}"))?;
         let mut others = Vec::new();
@@ -286,6 +328,23 @@ fn annotation<'a>(volume: &'a PersistentVolume, key: &str) -> Option<&'a String>
     volume.metadata.annotations.as_ref()?.get(key)
 }
 
+/// About what the ext4 of a copy leaves for files, after its journal, its inodes and the kernel's reserve.
+fn room(capacity: u64) -> u64 {
+    let size = capacity.max(16 * MIB);
+    let journal = match size / MIB {
+        0..128 => 4,
+        128..1024 => 16,
+        1024..2048 => 32,
+        more => (more / 128).clamp(64, 1024),
+    };
+    size - journal * MIB - size / 64 - (size / 50).min(16 * MIB)
+}
+
+/// A capacity with [`room`] for the files, and some to spare.
+fn sufficient_size(used: u64) -> u64 {
+    used.saturating_add(used / 8 + 32 * MIB)
+}
+
 fn serves(health: Health) -> bool {
     matches!(health, Health::Replicated | Health::Resyncing | Health::OneCopy)
 }
@@ -325,6 +384,12 @@ mod tests {
         assert!(!is_converted(&volume(json!({"base": "/s", "folder": "f"}), "replicated"), true));
         assert!(!is_converted(&PersistentVolume::default(), true));
         assert!(is_converted(&PersistentVolume::default(), false));
+    }
+
+    #[test]
+    fn the_advised_size_allows_for_the_file_system() {
+        assert_eq!(room(42 * MIB) / MIB, 36);
+        assert!((0..40_000).map(|count| count * MIB).all(|used| room(sufficient_size(used)) > used));
     }
 
     #[test]

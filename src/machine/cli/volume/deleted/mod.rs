@@ -63,9 +63,10 @@ fn list(inventory: &Inventory, output: Output) -> anyhow::Result<ExitCode> {
     let row = |found: &Found| {
         let volume = &found.volume;
         let left = volume.seconds_left.map(|seconds| age(i64::try_from(seconds).unwrap_or_default()));
+        let kind = if volume.origin.is_image { " (disk image of a copy)" } else { "" };
         [
             volume.origin.namespace.clone(),
-            volume.origin.claim.clone(),
+            format!("{}{kind}", volume.origin.claim),
             volume.id.clone(),
             found.node.clone(),
             size(volume.bytes),

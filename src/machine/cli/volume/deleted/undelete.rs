@@ -53,6 +53,10 @@ enum Refusal {
         "the namespace may have been recreated for another owner; if its users may read the data, add --to-namespace {0}"
     )]
     OtherNamespace(String),
+    #[error(
+        "the disk image of a copy has no record of its owner; if the namespace's users may read it, add --to-namespace {0}"
+    )]
+    Image(String),
     #[error("that claim exists; choose another name with --as, or stop its pods and delete it first")]
     ClaimExists,
     #[error("the PersistentVolume {0} already has the data, for another claim")]
@@ -164,7 +168,8 @@ impl Target<'_> {
             return Err(Refusal::NamespaceTerminating);
         }
         if !self.is_granted && namespace.metadata.uid != origin.namespace_uid {
-            return Err(Refusal::OtherNamespace(self.namespace_name.to_owned()));
+            let name = self.namespace_name.to_owned();
+            return Err(if origin.is_image { Refusal::Image(name) } else { Refusal::OtherNamespace(name) });
         }
         match &self.claim {
             Some(claim) if !can_take(claim, origin, &volume_name) => Err(Refusal::ClaimExists),
@@ -303,6 +308,23 @@ mod tests {
             volume: None,
         };
         assert!(target.retry_advice().ends_with("--to-namespace shop"));
+    }
+
+    #[test]
+    fn an_image_needs_a_named_namespace() {
+        let origin = Origin { is_image: true, ..Origin::default() };
+        let found = Found { node: "n1".into(), volume: DeletedVolume { origin, ..DeletedVolume::default() } };
+        let target = |is_granted| Target {
+            found: &found,
+            namespace_name: "shop",
+            name: "db",
+            is_granted,
+            namespace: from_value(json!({"metadata": {"uid": "first"}})).unwrap(),
+            claim: None,
+            volume: None,
+        };
+        assert_eq!(target(false).check(), Err(Refusal::Image("shop".into())));
+        assert_eq!(target(true).check(), Ok(()));
     }
 
     #[test]
