@@ -3,7 +3,6 @@
 import contextlib
 import ctypes
 import os
-import select
 import signal
 import sys
 import time
@@ -87,10 +86,11 @@ def ignore_interruptions() -> None:
 def stop(child: int) -> None:
     """Gives an interrupted command the time to remove its hosts."""
     ignore_interruptions()
-    with contextlib.suppress(ProcessLookupError):
-        handle = os.pidfd_open(child)
+    with contextlib.suppress(ProcessLookupError, ChildProcessError):
         os.kill(child, signal.SIGTERM)
-        select.select([handle], [], [], CLEANUP_SECONDS)
+        deadline = time.monotonic() + CLEANUP_SECONDS
+        while not os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT) and time.monotonic() < deadline:
+            time.sleep(0.05)
 
 
 def run(command: Sequence[str]) -> bool:

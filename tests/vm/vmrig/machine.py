@@ -1,8 +1,8 @@
 """One machine: its saved settings, its QEMU process and the sockets of that process."""
+import contextlib
 import json
 import os
 import re
-import select
 import signal
 import socket
 import time
@@ -65,19 +65,15 @@ class Machine:
 
     def wait_for_exit(self, timeout=None, kill=False):
         """Returns whether QEMU has exited."""
-        try:
-            process = os.pidfd_open(self.config["pid"])
-        except ProcessLookupError:
-            return True
-        try:
-            # Checked after the descriptor is open, so the signal cannot reach another process with the same pid.
-            if not self.is_running():
-                return True
-            if kill:
-                signal.pidfd_send_signal(process, signal.SIGKILL)
-            return bool(select.select([process], [], [], timeout)[0])
-        finally:
-            os.close(process)
+        if kill and self.is_running():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.config["pid"], signal.SIGKILL)
+        start = time.monotonic()
+        while self.is_running():
+            if timeout is not None and time.monotonic() - start >= timeout:
+                return False
+            time.sleep(CONNECT_RETRY_DELAY)
+        return True
 
     def cut_power(self):
         self.wait_for_exit(kill=True)
