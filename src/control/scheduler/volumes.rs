@@ -25,7 +25,8 @@ pub fn obstacle(world: &ClusterSnapshot, pod: &PodInfo) -> Option<String> {
             return Some(format!("persistentvolumeclaim \"{}\" is being deleted", key.name()));
         }
         if claim.bound && world.volumes.get(&claim.volume).is_some_and(|volume| volume.is_held) {
-            return Some(format!("persistentvolumeclaim \"{}\" is being restored, moved or converted", key.name()));
+            let name = key.name();
+            return Some(format!("persistentvolumeclaim \"{name}\" is being created, restored, moved or converted"));
         }
         if !claim.bound && !waits(world, claim) {
             return Some("pod has unbound immediate PersistentVolumeClaims".to_owned());

@@ -2,6 +2,7 @@
 
 use coracle_apimachinery::metrics::Text;
 use coracle_common::findings::{Code, Finding, Severity};
+use coracle_controllers::local_path::copies::UNUSED;
 use coracle_volume_types::replicated::{Health, Record, Status};
 use jiff::Timestamp;
 
@@ -22,6 +23,7 @@ impl Snapshot<'_> {
         let seconds = since.parse::<Timestamp>().map_or(i64::MAX, |time| self.now.duration_since(time).as_secs().abs());
         let cause = if detail.is_empty() { String::new() } else { format!(": {detail}") };
         let node = &volume.site.node;
+        let is_new = volume.object.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(UNUSED));
         let finding = match health {
             Health::Undecided if seconds >= DECISION_SECONDS => {
                 let what =
@@ -29,7 +31,11 @@ impl Snapshot<'_> {
                 self.decision(volume, &volume.record()?, what).with_severity(Severity::Critical)
             }
             Health::Converting if detail.is_empty() => {
-                let what = format!("the data of {claim} is being copied for its conversion, and its pods are stopped");
+                let what = if is_new {
+                    format!("the copies of {claim} are being created, and its pods wait for them")
+                } else {
+                    format!("the data of {claim} is being copied for its conversion, and its pods are stopped")
+                };
                 Finding::coded(Code::VolumeNotReplicated, what, "wait").with_severity(Severity::Advice)
             }
             Health::Converting if seconds >= DECISION_SECONDS => {
@@ -47,7 +53,8 @@ impl Snapshot<'_> {
             }
             Health::OneCopy => {
                 let what = format!("{claim} has only one current copy, on node {node}{cause}");
-                let remedy = "bring back the node of the other copy, or provide another node that can hold one";
+                let remedy = "bring back the node of the other copy; if its disk has failed, repair that, or provide another \
+                              node that can hold a copy, where it is rebuilt after ten minutes";
                 Finding::coded(Code::VolumeOneCopy, what, remedy)
             }
             Health::Resyncing => {

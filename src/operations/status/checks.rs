@@ -79,6 +79,18 @@ pub fn merge_dead_machines(servers: &mut [Finding], objects: &mut Vec<Finding>) 
     }
 }
 
+/// The rules know the workloads of a replicated volume, but the volume's own finding has the remedy, so that one stays.
+pub fn merge_replicated_volumes(services: &mut [Finding], objects: &mut Vec<Finding>) {
+    let codes = [Code::VolumeUndecided, Code::VolumeInterrupted, Code::VolumeNotReplicated];
+    for volume in services.iter_mut().filter(|one| codes.iter().any(|code| one.code == *code)) {
+        let is_same = |one: &Finding| one.code == volume.code && one.object == volume.object;
+        if let Some(of_rule) = objects.iter().position(is_same).map(|index| objects.remove(index)) {
+            volume.severity = std::cmp::min_by_key(volume.severity, of_rule.severity, |it| it.rank());
+            volume.affected = shortened(of_rule).affected;
+        }
+    }
+}
+
 /// During a disputed reset, a silent node may be running on the other side, so its deletion is bad advice.
 pub fn defer_to_dispute(servers: &[Finding], objects: &mut [Finding]) {
     if servers.iter().all(|one| one.code != Code::ResetDisputed) {
@@ -200,6 +212,20 @@ mod tests {
             ("server-unreachable s2; node-unreachable s2", &affected)
         );
         assert_eq!(objects, [dead(Code::NodeUnreachable, "a1")]);
+    }
+
+    #[test]
+    fn the_finding_of_a_replicated_volume_names_its_workloads() {
+        let undecided = |claim: &str, remedy: &str| {
+            let claim = Reference::new("v1", "PersistentVolumeClaim", "shop", claim);
+            Finding::coded(Code::VolumeUndecided, "", remedy).about(claim)
+        };
+        let affected: Box<[_]> = [Reference::new("apps/v1", "StatefulSet", "shop", "db")].into();
+        let mut services = [undecided("data", "promote")];
+        let mut objects = vec![undecided("logs", ""), Finding { affected: affected.clone(), ..undecided("data", "") }];
+        merge_replicated_volumes(&mut services, &mut objects);
+        assert_eq!(services, [Finding { affected, ..undecided("data", "promote") }]);
+        assert_eq!(objects, [undecided("logs", "")]);
     }
 
     #[test]

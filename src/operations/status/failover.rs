@@ -7,10 +7,11 @@ use coracle_apimachinery::client::object::parse;
 use coracle_apimachinery::client::resource::NAMESPACES;
 use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::ordering::Gather;
+use coracle_apimachinery::percent;
 use coracle_apimachinery::status::Status;
 use coracle_common::status::members::MemberHealth;
 use coracle_controllers::failover;
-pub use coracle_controllers::failover::outage::{Affected, Outage};
+pub use coracle_controllers::failover::outage::{Affected, AffectedVolume, Outage};
 use coracle_controllers::failover::outage::{Delays, Forecast};
 use http::StatusCode;
 
@@ -19,9 +20,9 @@ use crate::Server;
 /// One at a time, because each holds the scheduler's view of all pods.
 static FORECASTS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
-/// Of all machines, or of one. It reads the local store, so it needs no leader.
+/// Of all machines, or of the one that a path segment names. It reads the local store, so it needs no leader.
 pub async fn outages(server: Server, members: Vec<MemberHealth>, only: Option<&str>) -> Result<Vec<Outage>, Status> {
-    let only = only.map(str::to_owned);
+    let only = only.map(|segment| unescaped(segment).unwrap_or_else(|| segment.to_owned()));
     let turn = FORECASTS.lock().await;
     let work = move || {
         let _turn = turn;
@@ -54,7 +55,7 @@ fn forecast(server: &Server, members: &[MemberHealth], only: Option<&str>) -> Re
         forecast.nodes().chain(members.iter().map(|it| &it.member.name)).cloned().gather();
     if let Some(only) = only {
         if !names.contains(only) {
-            let why = format!("there is no node or server {only:?}; without a name, all are listed");
+            let why = format!("there is no node or server {only:?}; name one machine, or none to list all");
             return Err(Status::new(StatusCode::NOT_FOUND, "NotFound", why));
         }
         names.retain(|name| *name == only);
@@ -66,4 +67,24 @@ fn forecast(server: &Server, members: &[MemberHealth], only: Option<&str>) -> Re
         forecast.without(name, delays, !has_majority)
     };
     Ok(names.iter().map(String::as_str).map(outage).collect())
+}
+
+/// Reverses `segment_escape`, which escapes `%` and `/` twice.
+fn unescaped(segment: &str) -> Option<String> {
+    let once = percent::decode(segment)?;
+    Some(percent::decode(&once)?.into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_apimachinery::client::resource::segment_escape;
+
+    use super::*;
+
+    #[test]
+    fn a_name_arrives_as_it_was_typed() {
+        for name in ["s2", "s2,s3", "s2 s3", "a/5%"] {
+            assert_eq!(unescaped(&segment_escape(name)).as_deref(), Some(name));
+        }
+    }
 }

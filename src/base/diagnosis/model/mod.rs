@@ -101,6 +101,10 @@ fields! {
         migrated_from: Option<Text>,
         #[serde(rename = "migration.coracle.io/pending")]
         pending: Option<Text>,
+        #[serde(rename = "coracle.io/replication-status")]
+        replication_status: Option<Text>,
+        #[serde(rename = "coracle.io/replication-deferred")]
+        replication_deferred: Option<Text>,
     }
 
     struct OwnerReference {

@@ -25,6 +25,7 @@ pub(crate) mod ports;
 mod probes;
 mod refusals;
 mod repeated_errors;
+mod replicated;
 mod responses;
 mod routes;
 mod scheduling;

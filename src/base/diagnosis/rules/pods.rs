@@ -6,7 +6,9 @@ use coracle_apimachinery::turns::WAITING;
 use coracle_common::findings::Code;
 
 use super::probes::FailingProbe;
-use super::{FORGOTTEN, OVERDUE, SETTLED, STUCK, containers, detail, duration, missing_volumes, scheduling};
+use super::{
+    FORGOTTEN, OVERDUE, SETTLED, STUCK, containers, detail, duration, missing_volumes, replicated, scheduling,
+};
 use crate::cluster::Cluster;
 use crate::faults::{Fault, FaultId, Faults};
 use crate::kind::Kind;
@@ -122,8 +124,15 @@ impl<'a> Subject<'_, 'a> {
             Code::NodeNotReady => pod.ready_since().is_none(),
             _ => false,
         };
-        if let Some(fault) = of_node.filter(is_down) {
+        // A replicated volume frees its pods from a dead node, so one that fails to do that is the cause.
+        let of_volume = replicated::of_pod(self);
+        if let Some(fault) = of_node.filter(is_down)
+            && of_volume.as_ref().is_none_or(|it| !it.finding.is_problem())
+        {
             return Some(fault);
+        }
+        if let Some(fault) = of_volume {
+            return Some(faults.add(fault));
         }
         if pod.metadata.is_deleted() {
             return None;

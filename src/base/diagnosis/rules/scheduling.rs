@@ -48,7 +48,7 @@ pub(super) fn examine<'a>(subject: &Subject<'_, 'a>, faults: &mut Faults<'a>) ->
     };
     let message = &*refusal.message;
     // Nothing is wrong with the pod, and an operation that cannot end has a finding of its own.
-    if message.contains("is being restored, moved or converted") {
+    if message.contains("restored, moved or converted") {
         return None;
     }
     let only = only_node(subject);

@@ -77,9 +77,30 @@ fn a_claim_that_waits_for_replication_names_the_cause() {
 #[test]
 fn a_pod_whose_volume_is_being_converted_is_not_to_be_edited() {
     let mut world = World::shop();
-    waiting(&mut world, "persistentvolumeclaim \"data\" is being restored, moved or converted");
+    waiting(&mut world, "persistentvolumeclaim \"data\" is being created, restored, moved or converted");
     world.set(PersistentVolumeClaim, "data", json!({"status": {"phase": "Bound"}}));
     assert_eq!(world.found(), [""; 0]);
+}
+
+#[test]
+fn a_replicated_volume_that_does_not_serve_is_the_cause_for_its_workload() {
+    for (health, seconds, detail, code) in [
+        ("undecided", 60, "", "volume-undecided"),
+        ("interrupted", 60, "", "volume-interrupted"),
+        ("interrupted", 20, "", "advice volume-interrupted"),
+        ("converting", 60, "no room", "volume-not-replicated"),
+        ("converting", 60, "", "advice volume-not-replicated"),
+    ] {
+        let mut world = World::shop();
+        let status = json!({"health": health, "since": ago(seconds), "detail": detail}).to_string();
+        volume(&mut world, json!({"metadata": {"annotations": {"coracle.io/replication-status": status}}}));
+        world.set(PersistentVolumeClaim, "data", json!({"spec": {"volumeName": "disk"}, "status": {"phase": "Bound"}}));
+        waiting(&mut world, "1 node(s) didn't match PersistentVolume's node affinity");
+        assert_eq!(world.found(), [format!("{code} PersistentVolumeClaim/data")]);
+        assert!(world.report().findings[0].affected.contains(&Deployment.named("shop", "web").to_reference()));
+        let deferred = json!({"metadata": {"annotations": {"coracle.io/replication-deferred": "true"}}});
+        assert_eq!(world.set(PersistentVolume, "disk", deferred).found(), ["unschedulable Deployment/web"]);
+    }
 }
 
 #[test]

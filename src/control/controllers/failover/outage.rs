@@ -10,7 +10,9 @@ use coracle_apimachinery::client::{Object, Resource};
 use coracle_apimachinery::failover::{FencedPods, LEASE_NAMESPACE};
 use coracle_apimachinery::metered;
 use coracle_scheduler::rehearsal::{Departure, Obstacle, Rehearsal};
-use k8s_openapi::api::core::v1::{Node, NodeStatus};
+use coracle_volume_types::conversion;
+use coracle_volume_types::replicated::{RECORD, Record, Standing};
+use k8s_openapi::api::core::v1::{Node, NodeStatus, PersistentVolume};
 use serde::{Deserialize, Serialize};
 
 use super::inventory::{Inventory, rehearse, standby_node};
@@ -32,6 +34,23 @@ pub struct Outage {
     pub loses_majority: bool,
     /// Those that stop, or stay short of replicas.
     pub workloads: Vec<Affected>,
+    /// The replicated volumes that have a copy on it.
+    #[serde(default)]
+    pub volumes: Vec<AffectedVolume>,
+}
+
+/// A replicated volume that loses a copy in the outage.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct AffectedVolume {
+    /// The namespace of its claim.
+    pub namespace: String,
+    /// The name of its claim.
+    pub name: String,
+    /// The node on which it serves afterwards; none if it stops.
+    pub serves_on: Option<String>,
+    /// What happens to it, for people.
+    pub reason: String,
 }
 
 /// A workload with ready pods that the outage ends.
@@ -77,6 +96,8 @@ pub struct Forecast {
     hosts: BTreeMap<String, Host>,
     /// The ready pods of each.
     workloads: BTreeMap<Workload, usize>,
+    /// The replicated volumes, by the namespace and name of their claims.
+    records: BTreeMap<[String; 2], Record>,
 }
 
 #[derive(Default)]
@@ -105,6 +126,38 @@ fn workload(inventory: &Inventory, pod: &Object) -> Option<Workload> {
 fn with_attached_volumes_only(node: Node) -> Box<Node> {
     let volumes_attached = node.status.and_then(|status| status.volumes_attached);
     Box::new(Node { status: Some(NodeStatus { volumes_attached, ..NodeStatus::default() }), ..Node::default() })
+}
+
+/// The claim and the record of a volume whose data is in replicated copies.
+fn claimed_record(object: &Object) -> Option<([String; 2], Record)> {
+    if !object.mentions(RECORD) {
+        return None;
+    }
+    let volume = object.decode::<PersistentVolume>().ok()?;
+    let record = conversion::record(&volume.metadata.annotations?).filter(|record| record.seed.is_none())?;
+    let claim = volume.spec?.claim_ref?;
+    Some(([claim.namespace?, claim.name?], record))
+}
+
+/// `None` if the volume has no copy on the lost node.
+fn affected_volume(claim: &[String; 2], record: &Record, lost: &str, loses_majority: bool) -> Option<AffectedVolume> {
+    let primary = record.primary.node.as_str();
+    let secondary = record.secondary.as_ref().map(|replica| replica.node.as_str());
+    let (serves_on, reason) = if primary == lost {
+        match secondary.filter(|_| record.standing == Standing::Both) {
+            None => (None, "stops: its only current copy is on this node".to_owned()),
+            Some(node) if loses_majority => (None, format!("stops: it cannot fail over to {node} without a majority")),
+            Some(node) => (Some(node), format!("fails over to {node}, and continues with one copy")),
+        }
+    } else if secondary != Some(lost) {
+        return None;
+    } else if loses_majority && record.standing != Standing::Alone {
+        (None, format!("stops: it cannot continue alone on {primary} without a majority"))
+    } else {
+        (Some(primary), format!("continues with one copy on {primary}"))
+    };
+    let [namespace, name] = claim.clone();
+    Some(AffectedVolume { namespace, name, serves_on: serves_on.map(str::to_owned), reason })
 }
 
 impl Forecast {
@@ -138,6 +191,7 @@ impl Forecast {
                 self.inventory.add(resource, vec![reduced]);
             }
             "PersistentVolume" => {
+                self.records.extend(claimed_record(&object));
                 if let Some(node) = standby_node(&object) {
                     self.rehearsal.add_volume_node(object.key.name(), &node);
                 }
@@ -206,7 +260,8 @@ impl Forecast {
             }
         }
         let workloads = affected.into_values().filter(|it| it.remaining == 0 || it.replaced_after_seconds.is_none());
-        Outage { node: name.to_owned(), loses_majority, workloads: workloads.collect() }
+        let volumes = self.records.iter().filter_map(|(claim, it)| affected_volume(claim, it, name, loses_majority));
+        Outage { node: name.to_owned(), loses_majority, workloads: workloads.collect(), volumes: volumes.collect() }
     }
 }
 

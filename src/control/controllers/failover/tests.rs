@@ -116,6 +116,32 @@ fn a_pod_follows_a_replicated_volume_whose_second_copy_is_current() {
 }
 
 #[test]
+fn an_outage_names_what_happens_to_each_replicated_volume() {
+    for (primary, secondary, standing, loses_majority, expected) in [
+        ("n0", "n1", "both", false, Some((Some("n1"), "fails over to n1"))),
+        ("n0", "n1", "both", true, Some((None, "without a majority"))),
+        ("n0", "n1", "joining", false, Some((None, "only current copy"))),
+        ("n1", "n0", "both", false, Some((Some("n1"), "one copy on n1"))),
+        ("n1", "n0", "both", true, Some((None, "without a majority"))),
+        ("n1", "n0", "alone", true, Some((Some("n1"), "one copy on n1"))),
+        ("n1", "n2", "both", false, None),
+    ] {
+        let mut inventory = nodes(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]);
+        let record = json!({"serial": 1, "incarnation": 1, "standing": standing, "bytes": 1,
+            "primary": {"node": primary, "id": "a"}, "secondary": {"node": secondary, "id": "b"}});
+        let metadata = json!({"annotations": {COPIES: "2", RECORD: record.to_string()}});
+        let spec = json!({"claimRef": {"namespace": "n", "name": "data"}});
+        add(&mut inventory, &PERSISTENT_VOLUMES, "v", json!({"metadata": metadata, "spec": spec}));
+        let volumes = outage_of_n0(&inventory, loses_majority).volumes;
+        assert_eq!(volumes.len(), usize::from(expected.is_some()), "{record}");
+        if let Some((node, reason)) = expected {
+            assert_eq!(volumes[0].serves_on.as_deref(), node, "{record}");
+            assert!(volumes[0].reason.contains(reason), "{volumes:?}");
+        }
+    }
+}
+
+#[test]
 fn the_brake_of_a_site_waits_for_its_last_lease_if_that_is_metered() {
     let mut inventory = nodes(&["10.0.0.1", "10.0.0.2"]);
     let status = json!({"addresses": [{"type": "InternalIP", "address": "10.0.0.3"}]});

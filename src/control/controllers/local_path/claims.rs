@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::clone::Source;
 use super::config::{Config, entry};
-use super::copies::{UNUSED, is_replicated, unapproved_node};
+use super::copies::{UNUSED, access_refusal, is_replicated, unapproved_node};
 use super::placement::{Site, config_data};
 use super::volume::{refusal, requested_size, volume_for, volume_name};
 use super::withheld::is_withheld;
@@ -123,7 +123,7 @@ impl Provisioner {
             failed("configuration error, no node was specified");
             return Ok(Next::After(CONFIG_INTERVAL));
         };
-        if let Some(why) = refusal(&claim, config.is_shared()) {
+        if let Some(why) = access_refusal(&claim, &class).or_else(|| refusal(&claim, config.is_shared())) {
             failed(&why);
             return Ok(Next::After(CONFIG_INTERVAL));
         }

@@ -48,6 +48,17 @@ pub(super) fn is_replicated(class: &StorageClass, is_shared: bool) -> Result<boo
     }
 }
 
+/// Why a claim of a replicated class cannot have its access modes.
+pub(super) fn access_refusal(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<String> {
+    let mode = claim.spec.as_ref()?.access_modes.iter().flatten().find(|mode| mode.ends_with("Many"))?;
+    (is_replicated(class, false) == Ok(true)).then(|| {
+        format!(
+            "spec.accessModes has {mode}, but one node mounts a replicated volume at a time: recreate the claim with \
+             ReadWriteOnce, which pods on one node can share, or ReadWriteOncePod"
+        )
+    })
+}
+
 /// The selected node of a claim that waits for [`APPROVED_NODE`]. One that is filled from a backup does not wait.
 pub fn unapproved_node<'a>(claim: &'a PersistentVolumeClaim, class: &StorageClass) -> Option<&'a str> {
     let annotations = &claim.metadata.annotations;
@@ -112,8 +123,9 @@ pub fn retirement(volume: &PersistentVolume, is_kept: bool) -> Value {
     json!({"metadata": {"annotations": {RECORD: null, STATUS: null, PROMOTE: null, DEFERRED: null, RETIRED: retired}}})
 }
 
-/// Number 0 is the usual one.
-fn own_folder(volume: &PersistentVolume, number: u32) -> String {
+/// A folder into which the volume is exported. Number 0 is the usual one.
+#[must_use]
+pub fn own_folder(volume: &PersistentVolume, number: u32) -> String {
     let name = volume.metadata.name.clone().unwrap_or_default();
     let name = if number == 0 { name } else { format!("{name}-{number}") };
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();

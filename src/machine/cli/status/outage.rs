@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use coracle_apimachinery::client::resource::segment_escape;
 use coracle_server::admin::endpoints;
-use coracle_status::failover::{Affected, Outage};
+use coracle_status::failover::{Affected, AffectedVolume, Outage};
 
 use crate::cli::client::{Client, Instance, Output, print_line, print_table};
 use crate::cli::terminal;
@@ -26,7 +26,7 @@ pub fn run(instance: &Instance, node: &str, output: Output) -> anyhow::Result<Ex
     Ok(ExitCode::SUCCESS)
 }
 
-fn rows(Outage { node, loses_majority, workloads }: &Outage) -> Vec<[String; 5]> {
+fn rows(Outage { node, loses_majority, workloads, volumes }: &Outage) -> Vec<[String; 5]> {
     let note = |what: &str, reason: &str| [node, what, "-", "-", reason].map(str::to_owned);
     let row = |Affected { kind, namespace, name, lost, remaining, replaced_after_seconds, reason }: &Affected| {
         let workload = format!("{} {namespace}/{name}", kind.to_lowercase());
@@ -34,6 +34,7 @@ fn rows(Outage { node, loses_majority, workloads }: &Outage) -> Vec<[String; 5]>
         [node.clone(), workload, format!("{remaining}/{}", lost + remaining), replaced, reason.clone()]
     };
     let api = loses_majority.then(|| note("the API", "no majority of the servers remains"));
-    let rows: Vec<_> = api.into_iter().chain(workloads.iter().map(row)).collect();
+    let volume = |it: &AffectedVolume| note(&format!("volume {}/{}", it.namespace, it.name), &it.reason);
+    let rows: Vec<_> = api.into_iter().chain(workloads.iter().map(row)).chain(volumes.iter().map(volume)).collect();
     if rows.is_empty() { vec![note("-", "nothing that is ready now would stop")] } else { rows }
 }

@@ -10,8 +10,8 @@ use coracle_common::findings::{Code, Finding};
 use coracle_common::status::upgrade::PlanView;
 use coracle_diagnosis::{Report, Unchecked};
 use coracle_status::checks::{
-    Checks, defer_to_dispute, defer_to_restore, merge_dead_machines, of_certificate, of_charts, of_rotation, on_node,
-    store_unreadable,
+    Checks, defer_to_dispute, defer_to_restore, merge_dead_machines, merge_replicated_volumes, of_certificate,
+    of_charts, of_rotation, on_node, store_unreadable,
 };
 use coracle_status::network::{self, Network, Probes};
 use coracle_status::{clocks, member_health, objects};
@@ -100,6 +100,7 @@ pub(crate) async fn run(admin: &Admin, probes: Probes) -> Checks {
     }
     crate::unreadable::remove_repeats(&checks.machine, &mut checks.objects.findings);
     merge_dead_machines(&mut servers, &mut checks.objects.findings);
+    merge_replicated_volumes(&mut checks.services, &mut checks.objects.findings);
     let is_in_place = Order::current(cluster).is_some_and(|order| !order.is_new_machine);
     defer_to_restore(&server, &mut checks.objects, is_in_place);
     defer_to_dispute(&servers, &mut checks.objects.findings);
