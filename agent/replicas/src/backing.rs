@@ -1,6 +1,9 @@
 //! The files of a copy, and their loop devices.
 //!
 //! The metadata has a file of its own, so the image is plain ext4, and growth moves nothing.
+//!
+//! Each write to the image is durable when it completes, so no layer above sends flushes. DRBD cannot be trusted with those: it does not
+//! wait for the peer's, and one that is pending when a freeze begins never completes, because it is not in the transfer log.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -106,6 +109,8 @@ impl Backing<'_> {
     /// Returns the loop devices of the image and of the metadata. The files must have none yet.
     pub fn open(&self, lock: &Lock) -> Result<(PathBuf, PathBuf), Error> {
         self.fill_holes();
+        make_synchronous(&self.image())
+            .map_err(Error::io("turn on synchronous writes (chattr +S) for", self.image()))?;
         Ok((open_loop(lock, &self.image())?, open_loop(lock, &self.metadata())?))
     }
 
@@ -179,6 +184,11 @@ fn allocate(path: &Path, length: u64) -> io::Result<()> {
         file.set_len(length)?;
     }
     file.sync_all()
+}
+
+fn make_synchronous(path: &Path) -> io::Result<()> {
+    let file = File::open(path)?;
+    Ok(rustix::fs::ioctl_setflags(&file, rustix::fs::ioctl_getflags(&file)? | IFlags::SYNC)?)
 }
 
 /// All copies have the same size of sectors, which also suits every disk for direct I/O.

@@ -26,8 +26,9 @@ const DEFAULT_HELPER: &str = "/sbin/drbdadm";
 const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A resync may take 200 MiB/s, and keeps 8 MiB/s while the volume is busy. A disk that hangs for 60 s counts as failed.
+/// The image needs no flushes, since its writes are synchronous.
 const DISK_OPTIONS: &str = "--fencing=resource-and-stonith --on-io-error=detach --resync-rate=32768 --c-fill-target=4096 \
-    --c-min-rate=8192 --c-max-rate=204800 --disk-timeout=600";
+    --c-min-rate=8192 --c-max-rate=204800 --disk-timeout=600 --disk-flushes=no";
 /// A silent peer is lost after 3 to 8 s, and one whose disk stalls after `ko-count` times `timeout`, which is 30 s.
 /// `timeout` and `ping-timeout` are in tenths of a second. The first must be longer: a blocked sender pings anew after each
 /// `timeout`, which restarts the wait for the response.
@@ -170,7 +171,7 @@ fn parse(text: &str) -> Result<Devices, Error> {
 fn parse_device(state: &str) -> Option<Device> {
     let mut words = state.split_whitespace();
     let connection = words.next()?;
-    let (role, _) = words.next()?.strip_prefix("ro:")?.split_once('/')?;
+    let (role, peer_role) = words.next()?.strip_prefix("ro:")?.split_once('/')?;
     let (disk, peer_disk) = words.next()?.strip_prefix("ds:")?.split_once('/')?;
     let link = match connection {
         "StandAlone" => Link::Standalone,
@@ -179,7 +180,8 @@ fn parse_device(state: &str) -> Option<Device> {
         _ => Link::Connected { peer_disk: parse_disk(peer_disk)?, percent: None },
     };
     let is_frozen = words.next_back()?.starts_with('s');
-    Some(Device { is_primary: role == "Primary", is_frozen, disk: parse_disk(disk)?, link })
+    let [is_primary, is_peer_primary] = [role, peer_role].map(|role| role == "Primary");
+    Some(Device { is_primary, is_peer_primary, is_frozen, disk: parse_disk(disk)?, link })
 }
 
 fn parse_disk(name: &str) -> Option<Disk> {
@@ -213,7 +215,9 @@ srcversion: 1F2E3D4C
     ns:0 nr:0 dw:0 dr:0 al:8 bm:0 lo:0 pe:0 ua:0 ap:0 ep:1 wo:f oos:0
 28674: cs:Disconnecting ro:Secondary/Unknown ds:Failed/DUnknown C r----s
 ";
-        let device = |is_primary, is_frozen, disk, link| Some(Device { is_primary, is_frozen, disk, link });
+        let device = |is_primary, is_frozen, disk, link| {
+            Some(Device { is_primary, is_peer_primary: false, is_frozen, disk, link })
+        };
         let resync = Link::Connected { peer_disk: Disk::Inconsistent, percent: Some(12) };
         let expected = [
             (3, None),

@@ -25,7 +25,8 @@ const FORMAT_OPTIONS: &str = "-q -F -T default -b 4096 -I 256 -i 16384 -m 0 \
     -E nodiscard,lazy_itable_init=1,lazy_journal_init=1 \
     -O none,has_journal,ext_attr,resize_inode,dir_index,filetype,extent,64bit,flex_bg,sparse_super,large_file,huge_file,dir_nlink,\
     extra_isize,metadata_csum";
-const MOUNT_OPTIONS: &str = "noinit_itable,errors=remount-ro";
+/// With `nobarrier`, ext4 sends no flushes; see [`backing`].
+const MOUNT_OPTIONS: &str = "nobarrier,noinit_itable,errors=remount-ro";
 /// Beside [`DATA`]: the size of the device when the file system was last fitted to it. ext4 may leave the end of that unused.
 const SIZE_FILE: &str = "size";
 /// The percentage of the machine's dirty pages that a volume may have. A frozen one would otherwise throttle all writers.
@@ -119,6 +120,9 @@ impl FileSystem<'_> {
         self.unmount()?;
         let (device, bytes) = (self.device(), self.device_bytes());
         let arguments: Vec<&str> = FORMAT_OPTIONS.split_whitespace().chain([device.as_str()]).collect();
+        // This drops the flushes of mkfs. DRBD resets it with each connection, so it cannot replace `nobarrier`.
+        let cache = format!("/sys/block/{}/queue/write_cache", self.device_name());
+        fs::write(&cache, "write through").map_err(Error::io("write", cache))?;
         program::run(lock, FORMAT, &arguments, TIMEOUT)?;
         self.mount()?;
         self.record_size(bytes)

@@ -46,6 +46,6 @@ mod tests;
 
 pub use error::Error;
 pub use helper::main_if_requested;
-pub use prerequisites::prerequisites;
+pub use prerequisites::{is_kernel_before, prerequisites};
 pub use service::Replicas;
 pub use teardown::{take_down_all, uninstall};

@@ -12,13 +12,9 @@ use crate::{backing, drbd, file_system, program};
 const INITIAL_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
 const RESOURCE_FILES: &str = "/etc/drbd.d";
 const PROGRAMS: [&str; 5] = [drbd::SETUP, drbd::META, backing::LOSETUP, file_system::FORMAT, file_system::RESIZE];
-/// A package manager, its command for the programs, and its command for the module. Debian has the module in its kernel package.
-const INSTALLERS: [(&str, &str, Option<&str>); 4] = [
-    ("apt-get", "apt-get install drbd-utils e2fsprogs", Some("apt-get install linux-modules-extra-$(uname -r)")),
-    ("dnf", "dnf install drbd-utils e2fsprogs", Some("dnf install kernel-modules-extra")),
-    ("zypper", "zypper install drbd-utils e2fsprogs", None),
-    ("apk", "apk add drbd-utils e2fsprogs e2fsprogs-extra losetup", None),
-];
+/// Earlier loop devices with direct I/O ignore that their file is synchronous.
+const OLDEST_KERNEL: (u32, u32) = (6, 1);
+const INSTALL: &str = "run `sudo coracle check-config --install-replication`";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Module {
@@ -36,31 +32,38 @@ pub fn prerequisites() -> Vec<String> {
                 .to_owned(),
         ];
     }
-    let installer = INSTALLERS.iter().find(|(manager, ..)| program::find(manager).is_some());
-    let mut obstacles = Vec::new();
-    match module() {
-        Module::Supported => {}
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let release = release.trim();
+    if is_kernel_before(release, OLDEST_KERNEL) {
+        return vec![format!("this is Linux {release}: install a kernel of version 6.1 or later")];
+    }
+    let mut obstacles = Vec::from_iter(match module(release) {
+        Module::Supported => None,
         Module::Version9 => {
-            obstacles.push("the kernel has DRBD 9: remove that module, so that Linux uses its own 8.4".to_owned())
+            Some("the kernel has DRBD 9: remove that module, so that Linux uses its own 8.4".to_owned())
         }
         Module::Missing => {
-            let command = installer.and_then(|(.., module)| *module);
-            let install =
-                command.map(|command| format!("run `{command}` if that package exists, or ")).unwrap_or_default();
-            obstacles.push(format!("the kernel lacks the module drbd: {install}use a kernel with CONFIG_BLK_DEV_DRBD"));
+            Some(format!("the kernel lacks the module drbd: {INSTALL}, or use a kernel with CONFIG_BLK_DEV_DRBD"))
         }
-    }
+    });
     let missing: Vec<_> = PROGRAMS.into_iter().filter(|name| program::find(name).is_none()).collect();
     if !missing.is_empty() {
-        let remedy = installer.map_or("install drbd-utils, e2fsprogs and util-linux".to_owned(), |(_, command, _)| {
-            format!("run `{command}`")
-        });
-        obstacles.push(format!("the machine lacks {}: {remedy}", missing.join(", ")));
+        obstacles.push(format!(
+            "the machine lacks {}: {INSTALL}, which installs drbd-utils and e2fsprogs with apt, dnf, zypper or apk",
+            missing.join(", ")
+        ));
     }
     obstacles.extend(foreign_resource().map(|resource| {
         format!("the machine has DRBD resources of its own, such as {resource}, and all resources share one helper: use other nodes")
     }));
     obstacles
+}
+
+/// Judges the output of `uname -r`. A release without numbers passes.
+#[must_use]
+pub fn is_kernel_before(release: &str, oldest: (u32, u32)) -> bool {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().ok());
+    numbers.next().flatten().zip(numbers.next().flatten()).is_some_and(|version| version < oldest)
 }
 
 /// The kernel runs its helper, and DRBD its sockets, in the namespaces of `kthreadd`. Only root can compare those.
@@ -70,12 +73,11 @@ fn is_confined() -> bool {
     inode("self", "pid").is_some_and(|own| own != INITIAL_PID_NAMESPACE) || ["net", "mnt"].iter().any(differs)
 }
 
-fn module() -> Module {
+fn module(release: &str) -> Module {
     if let Ok(state) = fs::read_to_string(drbd::STATE) {
         return if state.starts_with("version: 8.4.") { Module::Supported } else { Module::Version9 };
     }
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let list = File::open(Path::new("/lib/modules").join(release.trim()).join("modules.dep"));
+    let list = File::open(Path::new("/lib/modules").join(release).join("modules.dep"));
     list.map_or(Module::Missing, |list| installed_module(BufReader::new(list)))
 }
 

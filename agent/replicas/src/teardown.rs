@@ -20,12 +20,16 @@ use crate::{Error, program};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a file system gets to write its data when the machine shuts down.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the leader gets to hand over the volumes of a machine that shuts down. After that they fail over.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes down the copies of the instance in `data_dir`, in order where that is possible, and kills the pods that still use them.
 /// They stay down until its agent starts again. This blocks, and returns the failures.
 #[must_use]
 pub fn take_down_all(data_dir: &Path) -> Vec<Error> {
-    Machine::this().take_down_all(&Instance::of(data_dir).scoped_name())
+    let (machine, instance) = (Machine::this(), Instance::of(data_dir).scoped_name());
+    program::wait_until(HANDOVER_TIMEOUT, || !machine.awaits_handover(&instance));
+    machine.take_down_all(&instance)
 }
 
 /// As [`take_down_all`], for an instance whose agent has ended. The last instance also removes what they share in `/run`.
@@ -82,6 +86,12 @@ impl Machine {
         self.engine.change(lock, session, Change::Remove)?;
         Backing(&session.folder).close(lock)?;
         self.forget(session)
+    }
+
+    /// Whether a copy has a current peer that is not the primary.
+    fn awaits_handover(&self, instance: &str) -> bool {
+        let mut devices = self.sessions_of(instance).into_iter().filter_map(|session| self.device(&session).ok()?);
+        devices.any(|it| matches!(it.link, Link::Connected { peer_disk: Disk::UpToDate, .. }) && !it.is_peer_primary)
     }
 
     pub fn take_down_all(&self, instance: &str) -> Vec<Error> {

@@ -74,7 +74,7 @@ pub enum Command {
     /// Show or correct the last known time of this machine
     Clock(super::clock::ClockArgs),
     /// Check that this machine meets Coracle's requirements
-    CheckConfig(super::client::Instance),
+    CheckConfig(super::check_config::CheckConfigArgs),
     /// Check readiness: exit with 0 if ready, 1 if not yet, 3 if a problem blocks the node
     Ready(super::client::Instance),
     /// Stop this node's pods gracefully until the next start of Coracle

@@ -11,6 +11,17 @@ use super::client::{Instance, print_line};
 
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 
+/// Flags of `coracle check-config`.
+#[derive(Debug, clap::Args)]
+pub struct CheckConfigArgs {
+    /// Which instance.
+    #[command(flatten)]
+    pub instance: Instance,
+    /// First install the distribution's packages that replicated volumes need
+    #[arg(long)]
+    pub install_replication: bool,
+}
+
 /// The result of one trial.
 pub(super) struct Requirement {
     pub name: &'static str,
@@ -55,7 +66,11 @@ fn for_replication(obstacles: Vec<String>) -> Vec<Requirement> {
 }
 
 /// Prints a line for each requirement; fails when one that is not optional is missing.
-pub fn run(instance: &Instance) -> anyhow::Result<ExitCode> {
+pub fn run(CheckConfigArgs { instance, install_replication }: &CheckConfigArgs) -> anyhow::Result<ExitCode> {
+    if *install_replication {
+        anyhow::ensure!(nix::unistd::geteuid().is_root(), "--install-replication needs root: run it with sudo");
+        super::install::prepare_replication()?;
+    }
     let mut missing = 0;
     let replication = for_replication(coracle_replicas::prerequisites());
     for Requirement { name, failure, optional } in requirements(&instance.data_dir).into_iter().chain(replication) {
@@ -86,15 +101,10 @@ fn kernel_release() -> Fact {
 pub(super) fn kernel(release: &str) -> Fact {
     Fact {
         name: "kernel 5.10 or newer",
-        lack: is_too_old(release).then(|| format!("this is Linux {release}")),
+        lack: coracle_replicas::is_kernel_before(release, OLDEST_KERNEL).then(|| format!("this is Linux {release}")),
         remedy: "install a newer kernel (Debian 11 and later have one)",
         optional: false,
     }
-}
-
-fn is_too_old(release: &str) -> bool {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().ok());
-    numbers.next().flatten().zip(numbers.next().flatten()).is_some_and(|version| version < OLDEST_KERNEL)
 }
 
 /// Opening the file changes nothing.
@@ -126,6 +136,6 @@ mod tests {
     #[test]
     fn releases_are_compared_as_numbers() {
         let releases = ["4.19.0-27-arm64", "5.4.0", "5.9.16+", "5.10.120-tegra", "6.1.0-rpi7-rpi-v8", "odd"];
-        assert_eq!(releases.map(is_too_old), [true, true, true, false, false, false]);
+        assert_eq!(releases.map(|release| kernel(release).lack.is_some()), [true, true, true, false, false, false]);
     }
 }

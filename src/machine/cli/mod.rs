@@ -199,7 +199,7 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::Certificate(args) => return certificate::run(args),
         Command::SecretsEncrypt(args) => return secrets_encrypt::run(&args),
         Command::Clock(args) => return clock::run(&args),
-        Command::CheckConfig(instance) => return check_config::run(&instance),
+        Command::CheckConfig(args) => return check_config::run(&args),
         Command::Ready(instance) => return ready::run(&instance),
         Command::Version(args) => version::run(&args)?,
         Command::Completion { shell } => {
