@@ -11,6 +11,7 @@ use coracle_apimachinery::conditions;
 use coracle_apimachinery::failover::is_unseen_since_restore;
 use coracle_controller_runtime::ReconcileError;
 use coracle_controllers::local_path::Site;
+use coracle_controllers::local_path::copies::own_folder;
 use coracle_volume_types::Contents;
 use coracle_volume_types::deleted::Origin;
 use coracle_volume_types::replicated::Record;
@@ -38,6 +39,8 @@ const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 const SERVER_WAIT: Duration = Duration::from_secs(10);
 /// Until a lost node is NotReady and gets no new pods.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(300);
+/// An export that was interrupted takes the next folder, so this many are searched.
+const EXPORT_FOLDERS: u32 = 4;
 /// Claims that a status records.
 const UNRESTORED_MAX: usize = 500;
 const UNDECIDED_MAX: usize = 100;
@@ -480,20 +483,23 @@ impl Run {
     pub async fn follow_move(&self, claim: &Claim, nodes: &[String], has_named: bool) -> Outcome<bool> {
         let (cluster, claims) = (&self.cluster, std::slice::from_ref(claim));
         let volume = cluster.volume(claim)?;
-        // A replicated volume may have been converted back, into the folder of a new volume.
+        // A replicated volume may have been converted back.
         let is_mount = volume.filled_record().is_some();
         if volume.site.is_shared || !(has_named || is_mount || volume.site.folder.contains(volume.name())) {
             return Ok(false);
         }
+        let exported = (0..EXPORT_FOLDERS).map(|number| own_folder(&volume.object, number));
+        let folders = if is_mount { exported.collect() } else { vec![volume.site.folder.clone()] };
         let mut found = Vec::new();
         for node in nodes {
             let new = match Site::new(&cluster.api, &volume.request, &cluster.class(&volume.request), node).await {
                 Err(ReconcileError::NotYet(_)) => continue,
                 site => site?,
             };
-            let site = if is_mount { new } else { Site { folder: volume.site.folder.clone(), ..new } };
-            if (has_named || site.folder.contains(volume.name())) && cluster.inspect(node, place(&site)).await?.exists {
-                found.push((node, site));
+            for site in folders.iter().map(|folder| Site { folder: folder.clone(), ..new.clone() }) {
+                if cluster.inspect(node, place(&site)).await?.exists {
+                    found.push((node, site));
+                }
             }
         }
         let is_outdated = |copy: &FormerCopy| {
