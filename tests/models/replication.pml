@@ -2,7 +2,7 @@
  * No acknowledged write is missing from a copy that serves, and only the copy that was promoted last acknowledges writes.
  * There is no clock: the leader may take any step that a rule allows, and Isolate, Demote, GiveUp and Attach may happen at any time.
  * The number of faults has no bound. An action ends before the copy's next report. Growth, imports, a replaced copy and a person's
- * choice are left out, and so are the reads of a primary that has yet to notice the loss of its peer.
+ * choice are left out, and so are the reads of a primary that has yet to notice the loss of its peer, and the case above `accepts`.
  * Each macro NO_... removes one rule, and each macro NEVER_... denies that something happens. Either must break the model. */
 
 /* A variant only has to break, and does so sooner without what it does not need. */

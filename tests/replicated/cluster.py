@@ -4,6 +4,7 @@ import http.client
 import json
 import os
 import shutil
+import subprocess
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -69,8 +70,9 @@ class Cluster:
             for guest in list(self.guests.values())[:members]:
                 self.join(guest)
 
-    def join(self, guest: Guest) -> None:
-        first = self.guests["s1"]
+    def join(self, guest: Guest, first: Guest | None = None) -> None:
+        """It joins through `first`, which is s1 by default. That one itself founds the cluster."""
+        first = first or self.guests["s1"]
         settings: Object = {
             "volume-backup": f"{self.shared}/backups",
             "volume-backup-image": IMAGE,
@@ -157,7 +159,10 @@ class Cluster:
         return ["kubectl", *files, f"--server=https://{server.address}:{API_PORT}"]
 
     def kubectl(self, *arguments: object, **options: Any) -> str:
-        result = attempt(*self.kubectl_command(), *arguments, **options)
+        try:
+            result = attempt(*self.kubectl_command(), *arguments, **options)
+        except subprocess.TimeoutExpired as error:
+            raise Unavailable(str(error)) from error
         if result.returncode:
             raise Unavailable(f"kubectl {' '.join(map(str, arguments))}: {result.stderr[-2000:]}")
         return result.stdout

@@ -92,7 +92,8 @@ def isolated(round: Round, guest: Guest, *, sends: bool = False, receives: bool 
 @contextmanager
 def failing_disk(guest: Guest) -> Iterator[None]:
     parameters = "/sys/module/drbd/parameters"
-    guest.run(f"echo {DISK_FAULTS} >{parameters}/enable_faults; echo 100 >{parameters}/fault_rate")
+    guest.run(f"echo 0 >{parameters}/fault_count; echo {DISK_FAULTS} >{parameters}/enable_faults; echo 100 >{parameters}/fault_rate")
+    eventually("the disk has failed", lambda: guest.run(f"cat {parameters}/fault_count") != "0", interval=0.5)
     yield
     guest.run(f"echo 0 >{parameters}/fault_rate")
 
@@ -170,9 +171,9 @@ PARALYSING: dict[str, Fault] = {
 FAULTS = SURVIVABLE | DOUBTFUL | PARALYSING
 
 
-def play(round: Round, name: str, is_healthy: bool) -> None:
+def play(round: Round, name: str, is_healthy: bool, must_last: bool) -> None:
     """A fault lasts either until the applications have dealt with it, or for a random time, so that it ends amid a failover."""
-    lasts = name not in PARALYSING and round.random.random() < 0.7
+    lasts = name not in PARALYSING and (round.random.random() < 0.7 or must_last)
     seconds = round.random.choices([round.random.uniform(0, 5), round.random.uniform(5, 25), 60], weights=[6, 3, 1])[0]
     print(f"  it ends {seconds:.1f} s after {'the applications have dealt with it' if lasts else 'its start'}")
     round.note_primaries(round.workloads)
@@ -227,7 +228,15 @@ def run_faults(cluster: Cluster, count: int, seed: int, names: Sequence[str]) ->
                 primary, secondary = (eventually("the API serves", role, interval=1) for role in (claim.primary, claim.secondary))
                 copies = f"{claim.name} on {primary.name} and {secondary.name}{'' if is_healthy else ', perhaps unequal'}"
                 print(f"{time.strftime('%T')} fault {number} of {count}, seed {seed}: {fault}; {copies}")
-                play(Round(cluster, chance, workloads, primary, secondary), fault, is_healthy)
+                play(Round(cluster, chance, workloads, primary, secondary), fault, is_healthy, must_last=number == 1)
             for workload in workloads:
                 workload.claim.await_health()
-                workload.verify()
+            # Only a failover shows what the second copies hold.
+            for guest in {workload.claim.primary() for workload in workloads}:
+                cut_power(guest)
+                for workload in workloads:
+                    workload.await_service()
+                    workload.verify()
+                cluster.boot(guest)
+                for workload in workloads:
+                    workload.claim.await_health()

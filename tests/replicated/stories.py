@@ -13,6 +13,8 @@ from workloads import Claim, Writer, await_no_devices, require_all
 # FREEZE_MAX of the product, and the time to notice the lost peer and to give up.
 FREEZE_BOUND_SECONDS = 45 + 30
 HELPER = "/sys/module/drbd/parameters/usermode_helper"
+# In /sys/block/DEVICE/stat.
+FLUSHES_FIELD = 15
 
 type Story = Callable[[Cluster, str], None]
 STORIES: dict[str, Story] = {}
@@ -71,6 +73,49 @@ def drain(cluster: Cluster, namespace: str) -> None:
         assert writer.claim.primary() is secondary
         cluster.kubectl("uncordon", primary.name)
         require_replicated(writer)
+
+
+@story
+def shutdown(cluster: Cluster, namespace: str) -> None:
+    """A machine that shuts down without a drain hands the volume over too, with what was not synced."""
+    writer = started_writer(cluster, namespace)
+    for _ in range(2):
+        # Each file has its own write, so the sync takes longer than the leader's reaction.
+        writer.execute("busybox rm -rf /data/many; busybox mkdir /data/many; for n in $(busybox seq 1000); do echo $n >/data/many/$n; done")
+        primary, secondary, start = writer.claim.primary(), writer.claim.secondary(), time.time()
+        primary.run("coracle stop-pods")
+        cluster.stop(primary, "TERM")
+        cut_power(primary)
+        writer.await_service()
+        print(f"  the shutdown paused the writer for {writer.longest_pause(start):.1f} s")
+        assert writer.claim.primary() is secondary
+        assert len(writer.execute("busybox cat /data/many/*").split()) == 1000, "files are empty"
+        cluster.boot(primary)
+        cluster.await_ready(primary)
+        require_replicated(writer)
+    reasons = {event["reason"] for event in cluster.get(f"namespaces/{namespace}/events")["items"]}
+    assert reasons & {"HandedOver", "FailedOver"} == {"HandedOver"}, reasons
+
+
+@story
+def flushes(cluster: Cluster, namespace: str) -> None:
+    """Each write leaves the caches of both drives, and no flush passes DRBD, where it could hang in a freeze."""
+    claim, writes = Claim(cluster, namespace, "data"), 300
+    claim.create(node=cluster.nodes[0])
+    claim.await_health()
+    guests = claim.primary(), claim.secondary()
+
+    def count(device: str) -> list[int]:
+        return [int(guest.run(f"cat /sys/block/{device}/stat").split()[FLUSHES_FIELD]) for guest in guests]
+
+    image = "$(basename $(losetup --list --noheadings --output NAME,BACK-FILE | grep -oP '^\\S+(?=.*/ext4.img)'))"
+    of_image, of_drive = count(image), count("ubda")
+    file = f"/run/coracle-replicated/{claim.volume()}/data/file"
+    guests[0].run(f"dd if=/dev/zero of={file} bs=4k count={writes} oflag=direct")
+    flushed = [after - before for before, after in zip(of_drive, count("ubda"), strict=True)]
+    assert min(flushed) >= writes, f"the drives were flushed {flushed} times for {writes} writes"
+    guests[0].run(f"dd if=/dev/zero of={file} bs=4k count=10 oflag=dsync conv=notrunc; sync")
+    assert count(image) == of_image, "flushes have reached the image"
 
 
 @story
@@ -171,6 +216,47 @@ def backup(cluster: Cluster, namespace: str) -> None:
 
 
 @story
+def lost(cluster: Cluster, namespace: str) -> None:
+    """Without both copies, the volume does not start empty, and a restore brings its backup back."""
+    writer = started_writer(cluster, namespace)
+    before = writer.acks()
+    cluster.coracle(f"volume backup {writer.claim}")
+    guests, volume = (writer.claim.primary(), writer.claim.secondary()), writer.claim.volume()
+    cut_power(*guests)
+    for guest in guests:
+        guest.boot()
+        guest.run(f"rm -r /var/lib/coracle/storage/replica_{volume}_*")
+    since = time.time()
+    cluster.boot(*guests)
+    await_finding(cluster, "volume-undecided")
+    assert not writer.serves(since), "the pod has started without its data"
+    cluster.coracle(f"volume restore {writer.claim} --node {guests[1].name} --yes")
+    writer.claim.await_health()
+    writer.await_service()
+    require_all(before, writer.read())
+
+
+@story
+def replacement(cluster: Cluster, namespace: str) -> None:
+    """The primary's machine is gone for good, and the copy is rebuilt on a new one."""
+    writer = started_writer(cluster, namespace)
+    primary, secondary = writer.claim.primary(), writer.claim.secondary()
+    cut_power(primary)
+    writer.await_service()
+    await_finding(cluster, "volume-one-copy")
+    cluster.coracle(f"member remove {primary.name}")
+    cluster.kubectl("delete", "node", primary.name, "--ignore-not-found")
+    primary.erase()
+    cluster.join(primary, secondary)
+    require_replicated(writer)
+    cut_power(secondary)
+    writer.await_service()
+    writer.verify()
+    cluster.boot(secondary)
+    require_replicated(writer)
+
+
+@story
 def freeze(cluster: Cluster, namespace: str) -> None:
     """A primary without its agent and its peer gives up, and holds up no other writer meanwhile."""
     writer = started_writer(cluster, namespace)
@@ -227,13 +313,13 @@ def ports(cluster: Cluster, namespace: str) -> None:
     route = ["ip", "route", "add", address, "via", secondary.address]
     if third not in cluster.nodes:
         third.run(shlex.join(route))
-    assert "Error" in third.attempt(shlex.join(connect())).stderr, "the third machine has connected"
+    assert "TimeoutError" in third.attempt(shlex.join(connect())).stderr, "the third machine has connected"
     run(*route)
-    assert "Error" in attempt(*connect()).stderr, "a machine outside the cluster has connected"
+    assert "TimeoutError" in attempt(*connect()).stderr, "a machine outside the cluster has connected"
     run("ip", "route", "delete", address)
     if third not in cluster.nodes:
         third.run(f"ip route delete {address}")
-    assert "closed" in writer.execute(f"busybox nc -w 3 {address} {port} -e /bin/sleep 0 || echo closed"), "a pod has connected"
+    assert "timed out" in writer.execute(f"busybox nc -w 3 {address} {port} -e /bin/sleep 0 2>&1 || true"), "a pod has connected"
     secondary.run(f"kill {listener}")
     require_replicated(writer)
 

@@ -203,7 +203,7 @@ class Database(Workload):
     @contextmanager
     def client(self) -> Iterator[None]:
         """Inserts rows meanwhile. psql prints a row only after its commit."""
-        script = "INSERT INTO acks DEFAULT VALUES RETURNING extract(epoch FROM now()), token \\watch 0.2\n"
+        script = "INSERT INTO acks DEFAULT VALUES RETURNING extract(epoch FROM now()), token, pg_postmaster_start_time() \\watch 0.2\n"
         has_ended = threading.Event()
         sessions: list[subprocess.Popen[str]] = []
 
@@ -215,9 +215,10 @@ class Database(Workload):
                 with subprocess.Popen(self.psql(), stdin=source, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as session:
                     os.close(source)
                     sessions[:] = [session]
-                    for begin, _, token in (line.strip().partition("|") for line in session.stdout or ()):
-                        if token:
-                            self.committed.append(Ack(float(begin), time.time(), token))
+                    for line in session.stdout or ():
+                        if line.endswith("\n") and "|" in line:
+                            begin, token, server = line.strip().split("|")
+                            self.committed.append(Ack(float(begin), time.time(), token, server))
 
         thread = threading.Thread(target=insert, daemon=True)
         thread.start()

@@ -64,6 +64,10 @@ class Guest:
 
         eventually(f"{self.name} has booted", has_booted)
 
+    def erase(self) -> None:
+        """It must be off, and then boots with a new disk."""
+        (self.folder / "disk").unlink()
+
     def launcher(self) -> int | None:
         """The process of tests/uml/run. Its environment tells it from a later process with the same ID."""
         with suppress(OSError):

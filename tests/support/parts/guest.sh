@@ -53,8 +53,7 @@ part_replicated() { # FAULTS for each layout; SEED
 		step tests/replicated/run faults "${FAULTS:-150}" --layout $layout --seed "${SEED:-$(commit_seed)}"
 	done
 }
-# Only the full form has failing disks, because they can meet the hang that tests/replicated/README.md describes.
-short_replicated() { use_binary; tests/replicated/run faults 2 --only power-primary isolate-primary --seed "$(commit_seed)"; }
+short_replicated() { use_binary; tests/replicated/run faults 2 --only power-primary isolate-primary disk-secondary --seed "$(commit_seed)"; }
 
 tools_for_short_wireguard() { tests/uml/run --prepare; }
 tools_for_wireguard() { tools_for_short_wireguard; tools_for_previous-release; }

@@ -15,13 +15,14 @@ serve_drbd_utils() (
 )
 drbd_utils_are_missed() {
 	vm put "$prefix-1" "$bin" /srv/coracle
-	on 1 '/srv/coracle check-config; rm /srv/coracle' | grep -F 'apt-get install drbd-utils'
+	on 1 '/srv/coracle check-config; rm /srv/coracle' | grep -F 'check-config --install-replication'
 }
 drbd_utils_are_installed() {
 	serve_drbd_utils
-	on 2 'apt-get update && apt-get install -y --no-install-recommends drbd-utils e2fsprogs'
+	vm put "$prefix-2" "$bin" /srv/coracle
+	on 2 '/srv/coracle check-config --install-replication && rm /srv/coracle'
 	piped 1 INSTALL_CORACLE_REPLICATION=true sh -
-	on 1 'dpkg -s drbd-utils >/dev/null && ! coracle check-config | grep "apt-get install"'
+	on 1 'dpkg -s drbd-utils >/dev/null && coracle check-config | grep "^ok *replicated volumes"'
 }
 join_second_and_witness() {
 	local join; join="CORACLE_URL=https://$(address 1):6443 CORACLE_TOKEN=$(on 1 'cat /var/lib/coracle/server/token')"
@@ -31,7 +32,10 @@ join_second_and_witness() {
 	eventually 300 voters 3
 	copy_kubeconfig
 }
-drbd_stays_unloaded() { on 1 'systemctl restart systemd-modules-load && ! systemctl is-enabled drbd && test ! -e /proc/drbd'; }
+drbd_stays_unloaded() {
+	local n
+	for n in 1 2; do on $n 'systemctl restart systemd-modules-load && ! systemctl is-enabled drbd && test ! -e /proc/drbd'; done
+}
 start_record_writer() {
 	kube create --validate=false -f - <<-YAML
 	---
@@ -67,9 +71,11 @@ restart_keeps_connection() {
 	drbd_transitions >"$dir/transitions"
 	for n in 1 2; do
 		on $n 'systemctl restart coracle'
+		eventually 300 on $n 'coracle ready'
 		has_every_record
 	done
 	drbd_transitions | diff "$dir/transitions" -
+	[ "$(cut -d' ' -f2 "$dir/records" | sort -u | wc -l)" = 1 ]
 }
 
 restarts_of() { vm console "$prefix-$1" | sed -n 's/.*\[ *\([0-9]*\)\.[0-9]*\] reboot: Restarting system.*/\1/p'; }
@@ -88,9 +94,8 @@ reboot_hands_over() {
 	local n; n=$(primary)
 	shuts_down_within 90 "$n"
 	eventually 300 primary_is $((3 - n))
-	# A failover would not have demoted it.
-	on $((3 - n)) 'dmesg | grep -F "peer( Primary -> Secondary )"'
 	has_every_record
+	[ "$(kube get events -o 'jsonpath={.items[*].reason}' | grep -o '[A-Za-z]*edOver')" = HandedOver ]
 }
 reboot_while_frozen() {
 	local n; n=$(primary)
@@ -124,7 +129,7 @@ part_replicated() {
 	vm host sh -c 'echo $$ >"$0/receiver.pid"; exec python3 -c "$1" "$0/records"' "$dir" "$RECEIVER" &
 	story "check-config names the missing package" drbd_utils_are_missed
 	jobs_of_mine+=("$(cat "$dir/receiver.pid")")
-	story "apt gets it, by hand and through the installer" drbd_utils_are_installed
+	story "check-config installs it, and so does the installer" drbd_utils_are_installed
 	story "a second server and a witness join" join_second_and_witness
 	story "without copies, neither Coracle nor the services of a boot load the module" drbd_stays_unloaded
 	story "a pod writes to a replicated volume" start_record_writer
