@@ -74,6 +74,8 @@ class Cluster:
         """It joins through `first`, which is s1 by default. That one itself founds the cluster."""
         first = first or self.guests["s1"]
         settings: Object = {
+            # By default, a full disk keeps pods away for five more minutes, and would be a part of the next faults.
+            "eviction-pressure-transition-period": "10s",
             "volume-backup": f"{self.shared}/backups",
             "volume-backup-image": IMAGE,
             "volume-backup-schedule-cron": "",
