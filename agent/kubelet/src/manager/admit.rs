@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use coracle_apimachinery::resource::{self, ResourceList};
+use coracle_apimachinery::volume::claim_names;
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
 use coracle_tasks::Task;
@@ -12,9 +13,18 @@ use super::Manager;
 use crate::admission::{self, Situation};
 use crate::status;
 use crate::worker::event::PodFailure;
-use crate::worker::{Admission, Wanted, set_aside};
+use crate::worker::{Admission, Handle, Wanted, set_aside};
 
 const PREEMPTED: &str = "Preempted in order to admit critical pod";
+
+/// Whether a pod that is gone from the API may still write to a claim of `pod`. After a restore or a forced deletion, its controller
+/// does not wait for it, and the lock files of a database do not work between pods.
+pub(super) fn holds_claim_of(other: &Handle, pod: &Pod) -> bool {
+    let other = other.wanted.borrow();
+    other.removed
+        && other.pod.metadata.namespace == pod.metadata.namespace
+        && claim_names(&other.pod).any(|name| claim_names(pod).any(|own| own == name))
+}
 
 impl Manager {
     /// Whether a pod has yet to be admitted. The durable copy knows of an admission that the API has not learned of.
@@ -28,6 +38,16 @@ impl Manager {
             && !coracle_volumes::pod_copy::load_copy(&self.context.pod_dir(pod)).is_some_and(was_admitted)
     }
 
+    /// Whether a restore may have brought the pod back. It waits with the new ones, since its successor may still use its claims.
+    pub(super) fn returns_to_claims(&self, pod: &Pod) -> bool {
+        claim_names(pod).next().is_some()
+            && !status::is_finished(pod)
+            && pod.metadata.deletion_timestamp.is_none()
+            && self
+                .allocated(pod)
+                .is_none_or(|copy| copy.metadata.deletion_timestamp.is_some() || status::is_finished(&copy))
+    }
+
     /// New pods wait during a list: only its end shows which pods hold room and which are gone.
     pub(super) fn may_admit(&self) -> bool {
         self.synced && self.listed.is_none() && !self.queue.is_empty() && self.context.shutdown_turn.borrow().is_none()
@@ -36,8 +56,8 @@ impl Manager {
     /// Judges a new pod and gives it its worker.
     pub(super) fn admit(&mut self, wanted: Wanted, node: Option<&Node>) {
         let pod = wanted.pod.clone();
-        if set_aside::holds(&self.context, &pod) {
-            // Not refused: its controller would replace it with an equal pod.
+        // One that is set aside is not refused: its controller would replace it with an equal pod.
+        if set_aside::holds(&self.context, &pod) || !self.is_new(&pod) {
             return self.start(containers::uid(&pod).to_owned(), wanted);
         }
         let context = self.context.clone();
@@ -79,7 +99,9 @@ impl Manager {
             victims.iter().for_each(|victim| self.preempt(victim));
             // A pod that is gone from the API has its ports until it has stopped.
             let in_the_way = self.workers.iter().filter(|(other, handle)| {
-                victims.contains(other) || admission::shares_port(&pod, &handle.wanted.borrow().pod)
+                victims.contains(other)
+                    || holds_claim_of(handle, &pod)
+                    || admission::shares_port(&pod, &handle.wanted.borrow().pod)
             });
             Admission::After(in_the_way.map(|(_, handle)| handle.stopped.clone()).collect())
         });

@@ -34,6 +34,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::Instrument as _;
 
+use self::admit::holds_claim_of;
 use super::admission;
 use super::admission::queue::Queue;
 use super::context::Context;
@@ -279,7 +280,7 @@ impl Manager {
         self.resizes.retain(|other| containers::uid(other) != uid);
         match self.workers.get(&uid) {
             Some(handle) => drop(handle.wanted.send_replace(Wanted::new(pod).pack())),
-            None if self.is_new(&pod) => self.queue.push(pod),
+            None if self.is_new(&pod) || self.returns_to_claims(&pod) => self.queue.push(pod),
             None => self.start(uid, Wanted::new(pod)),
         }
     }
@@ -455,7 +456,9 @@ impl Manager {
     fn start(&mut self, uid: String, wanted: Wanted) {
         let refusal = admission::unsupported(&wanted.pod, &self.context.config.allowed_unsafe_sysctls);
         let refusal = refusal.filter(|_| !wanted.removed && !crate::status::is_finished(&wanted.pod));
-        self.spawn(uid, wanted, refusal.map_or(Admission::After(Vec::new()), Admission::Refused));
+        let in_the_way = self.workers.values().filter(|handle| !wanted.removed && holds_claim_of(handle, &wanted.pod));
+        let after = Admission::After(in_the_way.map(|handle| handle.stopped.clone()).collect());
+        self.spawn(uid, wanted, refusal.map_or(after, Admission::Refused));
     }
 
     fn spawn(&mut self, uid: String, wanted: Wanted, admission: Admission) {
@@ -502,9 +505,13 @@ impl Manager {
             .filter(|pod| !self.workers.contains_key(containers::uid(pod)))
             .map(|pod| (containers::uid(&pod).to_owned(), pod))
             .gather();
-        let sandboxes = self.context.runtime.list_pod_sandboxes(&PodSandboxFilter::default()).await.unwrap_or_default();
+        let sandboxes = self.context.runtime.list_pod_sandboxes(&PodSandboxFilter::default()).await;
         let queued: BTreeSet<String> = self.queue.uids().cloned().gather();
-        for sandbox in sandboxes {
+        // Without the list, any of them may still run. Its worker asks the runtime until that responds.
+        for (uid, pod) in copies.iter().filter(|(uid, _)| sandboxes.is_err() && !queued.contains(*uid)) {
+            self.start(uid.clone(), Wanted { removed: true, ..Wanted::new(pod.clone()) });
+        }
+        for sandbox in sandboxes.unwrap_or_default() {
             let uid = &sandbox.metadata.uid;
             if self.workers.contains_key(uid) || queued.contains(uid) {
                 continue;

@@ -78,7 +78,8 @@ pub struct PodState {
     removed: bool,
     stage: Stage,
     observed: Observed,
-    /// `observed` was emptied to save memory, so nothing is decided before the runtime has responded again.
+    /// `observed` was emptied to save memory, or would pass for the end of a removed pod, so nothing is decided before the runtime has
+    /// responded.
     is_unobserved: bool,
     probes: ProbeResults,
     /// Id of the container whose `postStart` hook runs. Until that ends it is not shown as running, nor probed.
@@ -124,7 +125,7 @@ impl PodState {
             removed: wanted.removed,
             stage: Stage::Running,
             observed: Observed::default(),
-            is_unobserved: false,
+            is_unobserved: wanted.removed,
             probes: passed_startup(shown),
             in_hook: None,
             failures: WaitReasons::new(),
