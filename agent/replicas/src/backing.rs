@@ -188,7 +188,8 @@ fn allocate(path: &Path, length: u64) -> io::Result<()> {
 
 fn make_synchronous(path: &Path) -> io::Result<()> {
     let file = File::open(path)?;
-    Ok(rustix::fs::ioctl_setflags(&file, rustix::fs::ioctl_getflags(&file)? | IFlags::SYNC)?)
+    rustix::fs::ioctl_setflags(&file, rustix::fs::ioctl_getflags(&file)? | IFlags::SYNC)?;
+    file.sync_all()
 }
 
 /// All copies have the same size of sectors, which also suits every disk for direct I/O.

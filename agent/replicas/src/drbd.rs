@@ -171,7 +171,7 @@ fn parse(text: &str) -> Result<Devices, Error> {
 fn parse_device(state: &str) -> Option<Device> {
     let mut words = state.split_whitespace();
     let connection = words.next()?;
-    let (role, peer_role) = words.next()?.strip_prefix("ro:")?.split_once('/')?;
+    let (role, _) = words.next()?.strip_prefix("ro:")?.split_once('/')?;
     let (disk, peer_disk) = words.next()?.strip_prefix("ds:")?.split_once('/')?;
     let link = match connection {
         "StandAlone" => Link::Standalone,
@@ -180,8 +180,7 @@ fn parse_device(state: &str) -> Option<Device> {
         _ => Link::Connected { peer_disk: parse_disk(peer_disk)?, percent: None },
     };
     let is_frozen = words.next_back()?.starts_with('s');
-    let [is_primary, is_peer_primary] = [role, peer_role].map(|role| role == "Primary");
-    Some(Device { is_primary, is_peer_primary, is_frozen, disk: parse_disk(disk)?, link })
+    Some(Device { is_primary: role == "Primary", is_frozen, disk: parse_disk(disk)?, link })
 }
 
 fn parse_disk(name: &str) -> Option<Disk> {
@@ -215,9 +214,7 @@ srcversion: 1F2E3D4C
     ns:0 nr:0 dw:0 dr:0 al:8 bm:0 lo:0 pe:0 ua:0 ap:0 ep:1 wo:f oos:0
 28674: cs:Disconnecting ro:Secondary/Unknown ds:Failed/DUnknown C r----s
 ";
-        let device = |is_primary, is_frozen, disk, link| {
-            Some(Device { is_primary, is_peer_primary: false, is_frozen, disk, link })
-        };
+        let device = |is_primary, is_frozen, disk, link| Some(Device { is_primary, is_frozen, disk, link });
         let resync = Link::Connected { peer_disk: Disk::Inconsistent, percent: Some(12) };
         let expected = [
             (3, None),

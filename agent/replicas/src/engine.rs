@@ -14,7 +14,6 @@ pub(crate) type Devices = BTreeMap<u32, Option<Device>>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Device {
     pub is_primary: bool,
-    pub is_peer_primary: bool,
     pub is_frozen: bool,
     pub disk: Disk,
     pub link: Link,

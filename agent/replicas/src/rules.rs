@@ -89,13 +89,7 @@ pub(crate) fn check(action: &Action, device: Device, is_mounted: bool) -> Result
 mod tests {
     use super::*;
 
-    const ALONE: Device = Device {
-        is_primary: false,
-        is_peer_primary: false,
-        is_frozen: false,
-        disk: Disk::UpToDate,
-        link: Link::Standalone,
-    };
+    const ALONE: Device = Device { is_primary: false, is_frozen: false, disk: Disk::UpToDate, link: Link::Standalone };
 
     #[test]
     fn only_a_whole_and_standalone_copy_continues_alone() {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use coracle_common::instance::Instance;
 use coracle_runtime::cgroup::{Hierarchy, slices};
 use coracle_volume_types::replicated::{Disk, Link};
+use coracle_volumes::replicated;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -20,16 +21,12 @@ use crate::{Error, program};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a file system gets to write its data when the machine shuts down.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the leader gets to hand over the volumes of a machine that shuts down. After that they fail over.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes down the copies of the instance in `data_dir`, in order where that is possible, and kills the pods that still use them.
 /// They stay down until its agent starts again. This blocks, and returns the failures.
 #[must_use]
 pub fn take_down_all(data_dir: &Path) -> Vec<Error> {
-    let (machine, instance) = (Machine::this(), Instance::of(data_dir).scoped_name());
-    program::wait_until(HANDOVER_TIMEOUT, || !machine.awaits_handover(&instance));
-    machine.take_down_all(&instance)
+    Machine::this().take_down_all(&Instance::of(data_dir).scoped_name())
 }
 
 /// As [`take_down_all`], for an instance whose agent has ended. The last instance also removes what they share in `/run`.
@@ -88,24 +85,43 @@ impl Machine {
         self.forget(session)
     }
 
-    /// Whether a copy has a current peer that is not the primary.
-    fn awaits_handover(&self, instance: &str) -> bool {
-        let mut devices = self.sessions_of(instance).into_iter().filter_map(|session| self.device(&session).ok()?);
-        devices.any(|it| matches!(it.link, Link::Connected { peer_disk: Disk::UpToDate, .. }) && !it.is_peer_primary)
-    }
-
     pub fn take_down_all(&self, instance: &str) -> Vec<Error> {
         if !self.folder.exists() {
             return Vec::new();
         }
+        let mut errors = self.for_each(instance, |session| self.write_back(session));
         let marker = self.stop_marker(instance);
-        let mut errors = Vec::from_iter(fs::write(&marker, "").map_err(Error::io("write", marker)).err());
+        errors.extend(fs::write(&marker, "").map_err(Error::io("write", marker)).err());
+        errors.extend(self.for_each(instance, |session| self.take_down(&session.id)));
+        errors
+    }
+
+    /// The leader promotes the peer as soon as the agent stops reporting, so what the pods have not synced must be there first.
+    fn write_back(&self, session: &Session) -> Result<(), Error> {
+        let file_system = FileSystem { machine: self, session };
+        if !file_system.is_mounted(&MountTable::read("self")?) {
+            return Ok(());
+        }
+        let (point, thread) = (file_system.point(), std::thread::Builder::new().name("replica-work".into()));
+        let sync = thread.spawn(move || replicated::sync(&point)).map_err(Error::io("start a thread for", "a sync"))?;
+        let is_frozen = || matches!(self.device(session), Ok(Some(device)) if device.is_frozen);
+        if !program::wait_until(UNMOUNT_TIMEOUT, || sync.is_finished() || is_frozen()) {
+            return Err(Error::Timeout {
+                command: format!("the sync of {}", session.volume),
+                timeout: UNMOUNT_TIMEOUT,
+            });
+        }
+        // A frozen volume is given up, which also ends the sync.
+        if sync.is_finished() { Ok(sync.join().map_err(|_| Error::Internal)??) } else { Ok(()) }
+    }
+
+    /// Runs a step for all copies of an instance at once, and returns the failures.
+    fn for_each(&self, instance: &str, step: impl Fn(&Session) -> Result<(), Error> + Sync) -> Vec<Error> {
         let sessions = self.sessions_of(instance);
         std::thread::scope(|scope| {
-            let threads: Vec<_> = sessions.iter().map(|it| scope.spawn(|| self.take_down(&it.id))).collect();
-            errors.extend(threads.into_iter().filter_map(|thread| thread.join().unwrap_or(Err(Error::Internal)).err()));
-        });
-        errors
+            let threads: Vec<_> = sessions.iter().map(|it| scope.spawn(|| step(it))).collect();
+            threads.into_iter().filter_map(|thread| thread.join().unwrap_or(Err(Error::Internal)).err()).collect()
+        })
     }
 
     /// The peer gets notice, so a primary does not freeze for a secondary that leaves.

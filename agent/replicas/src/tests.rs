@@ -14,8 +14,7 @@ use crate::{Error, helper, program};
 
 const ID: &str = "0123456789abcdef";
 const PORT: u16 = 28_672;
-const FROZEN: Device =
-    Device { is_primary: true, is_peer_primary: false, is_frozen: true, disk: Disk::UpToDate, link: Link::Waiting };
+const FROZEN: Device = Device { is_primary: true, is_frozen: true, disk: Disk::UpToDate, link: Link::Waiting };
 const LONG: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Default)]

@@ -218,6 +218,13 @@ impl Cluster {
         self.is_ready(name) && !is_cordoned
     }
 
+    /// Its pods stay bound to it, so its volumes leave by the steps of a failover, but after it has written them back.
+    pub(super) fn is_shutting_down(&self, name: &str) -> bool {
+        let status = self.node(name).ok().and_then(|node| node.status).unwrap_or_default();
+        let message = conditions::find(&status.conditions, "Ready").and_then(|ready| ready.message.as_deref());
+        message.is_some_and(|message| message.starts_with("node is shutting down"))
+    }
+
     /// Whether the Node is deleted, or not ready for a reason of its own.
     pub(super) fn is_lost(&self, name: &str) -> bool {
         let Ok(node) = self.node(name) else { return !self.has_node(name) };
