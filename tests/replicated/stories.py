@@ -5,7 +5,7 @@ import shlex
 import time
 from collections.abc import Callable
 
-from cluster import Cluster
+from cluster import PID_FILE, Cluster
 from guests import Guest, cut_power
 from hosts import Unavailable, attempt, eventually, run
 from workloads import Claim, Writer, await_no_devices, require_all
@@ -345,3 +345,25 @@ def rescue(cluster: Cluster, namespace: str) -> None:
         require_all(writer.acks(), set(log.splitlines()))
     cluster.boot(*guests)
     require_replicated(writer)
+
+
+@story
+def recovery(cluster: Cluster, namespace: str) -> None:
+    """After the loss of all machines, one command restores the backup, and new machines replicate it again."""
+    writer = started_writer(cluster, namespace)
+    before = writer.acks()
+    cluster.coracle("backup")
+    first, *others = cluster.guests.values()
+    cut_power(first, *others)
+    for guest in (first, *others):
+        guest.erase()
+    first.boot()
+    cluster.install(first)
+    recover = f"coracle recover {cluster.shared}/backups --passphrase-file {cluster.shared}/passphrase --all-lost --timeout 3m"
+    first.run(f"INSTALL_CORACLE_SKIP_SYSTEMD=true INSTALL_CORACLE_SKIP_DOWNLOAD=true {recover}", seconds=600)
+    first.run(f"cp /var/lib/coracle/server/coracle.pid {PID_FILE}")
+    writer.await_service()
+    require_all(before, writer.read())
+    for guest in others:
+        cluster.join(guest)
+    writer.claim.await_health()

@@ -7,7 +7,7 @@ use coracle_volume_types::replicated::{Health, Record, Status};
 use jiff::Timestamp;
 
 use crate::problems::{Snapshot, about};
-use crate::replicated::replicas;
+use crate::replicated::{NO_COPY, replicas};
 use crate::volume::Volume;
 
 /// Seconds in which a failover, or the resync after a short absence, ends by itself.
@@ -28,7 +28,7 @@ impl Snapshot<'_> {
             Health::Undecided if seconds >= DECISION_SECONDS => {
                 let what =
                     format!("{claim} does not serve, because no available copy is known to have every write{cause}");
-                self.decision(volume, &volume.record()?, what).with_severity(Severity::Critical)
+                self.decision(volume, &volume.record()?, &detail, what).with_severity(Severity::Critical)
             }
             Health::Converting if detail.is_empty() => {
                 let what = if is_new {
@@ -37,6 +37,10 @@ impl Snapshot<'_> {
                     format!("the data of {claim} is being copied for its conversion, and its pods are stopped")
                 };
                 Finding::coded(Code::VolumeNotReplicated, what, "wait").with_severity(Severity::Advice)
+            }
+            Health::Converting if seconds >= DECISION_SECONDS && is_new => {
+                let what = format!("the copies of {claim} cannot be created{cause}");
+                Finding::coded(Code::VolumeNotReplicated, what, "correct the cause; its pods wait until then")
             }
             Health::Converting if seconds >= DECISION_SECONDS => {
                 let (goal, flag) =
@@ -69,10 +73,13 @@ impl Snapshot<'_> {
     }
 
     /// Offers the way that loses least.
-    fn decision(&self, volume: &Volume, record: &Record, what: String) -> Finding {
+    fn decision(&self, volume: &Volume, record: &Record, detail: &str, what: String) -> Finding {
         let claim = &volume.claim;
-        let nodes = replicas(record).map(|replica| replica.node.as_str());
-        let (ready, lost): (Vec<_>, Vec<_>) = nodes.partition(|node| self.nodes.contains_key(*node));
+        let says = |node: &str, what: &str| detail.contains(&format!("node {node} {what}"));
+        let nodes = replicas(record).map(|replica| replica.node.as_str()).filter(|node| !says(node, NO_COPY));
+        // After a restore, a node counts as ready until it has had the time to report.
+        let is_ready = |node: &&str| self.nodes.contains_key(*node) && !says(node, "does not respond");
+        let (ready, lost): (Vec<_>, Vec<_>) = nodes.partition(is_ready);
         let promote = |node: &str| format!("coracle volume promote {claim} --node {node}");
         let (source, loss) = match volume.status().stored {
             Some(_) => ("", "give up the changes since the last backup"),
@@ -91,6 +98,12 @@ impl Snapshot<'_> {
                 promote(first),
                 promote(second)
             )),
+            ([], []) => finding(format!("no copy is left, so {loss}")).with_command(restore),
+            ([node], []) if record.secondary.is_some() => finding(format!(
+                "continue with the copy on node {node}, and give up any writes that it lacks; if that copy is unusable, {loss}: \
+                 `{restore}`"
+            ))
+            .with_command(promote(node)),
             ([node], _) => {
                 finding(format!("repair the disk of node {node}; if its copy is lost, {loss}")).with_command(restore)
             }
@@ -164,6 +177,15 @@ mod tests {
         assert_eq!(commands(&["n2", "n3"]), [Some("coracle volume promote shop/data --node n2".into())]);
         assert_eq!(commands(&["n3"]), [Some("coracle volume restore shop/data --node n3".into())]);
         assert_eq!(commands(&["n1", "n2"]), [None]);
+    }
+
+    #[test]
+    fn only_a_copy_that_exists_and_responds_is_offered() {
+        let command = |detail: &str| report(Health::Undecided, detail, 60, &["n1", "n2"]).0.remove(0).command.unwrap();
+        for detail in ["node n1 has lost its copy", "node n1 does not respond"] {
+            assert_eq!(command(detail), "coracle volume promote shop/data --node n2");
+        }
+        assert!(command("node n1 has lost its copy; node n2 has lost its copy").starts_with("coracle volume restore"));
     }
 
     #[test]

@@ -34,7 +34,7 @@ impl std::error::Error for NoNode {}
 impl std::fmt::Display for NoNode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0.len() {
-            0 => f.write_str("there is no other node"),
+            0 => f.write_str("no other node is ready"),
             1..=OBSTACLES_MAX => f.write_str(&self.0.join("; ")),
             all => write!(f, "{}; and {} more", self.0[..OBSTACLES_MAX].join("; "), all - OBSTACLES_MAX),
         }

@@ -309,6 +309,8 @@ impl Run {
             volume.site.node.clone()
         };
         let is_present = match cluster.inspect(&own, volume.place()).await {
+            // A node refuses to inspect the mount of copies that are lost.
+            Err(_) if volume.filled_record().is_some() && cluster.responds(&own).await => true,
             Ok(found) if found.exists => return Ok(()),
             Ok(_) => true,
             Err(failure) if census.present.contains(&own) && cluster.has_node(&own) => return Err(failure),
@@ -365,6 +367,13 @@ impl Run {
         for replica in replicas(record) {
             let node = &replica.node;
             match self.cluster.has_copy(volume.name(), replica).await {
+                Ok(true) if gives_up && replicas(record).any(|it| !census.present.contains(&it.node)) => {
+                    let claim = &volume.claim;
+                    self.result(format!(
+                        "{claim} has a copy on node {node}; `coracle status` says if it needs a decision"
+                    ));
+                    return Ok(true);
+                }
                 Ok(true) => return Ok(true),
                 Ok(false) => {}
                 // A node that responds to other requests is not lost, whatever was declared.
@@ -502,14 +511,18 @@ impl Run {
                 }
             }
         }
-        let is_outdated = |copy: &FormerCopy| {
-            copy.folder.is_some()
-                && copy.expires != Some(copy.since)
-                && found.iter().any(|(node, _)| **node == copy.node)
+        let former = volume.former_copies();
+        let lies_at = |copy: &FormerCopy, site: &Site| {
+            copy.node == site.node && copy.folder.as_ref().is_some_and(|folder| !is_mount || *folder == site.folder)
         };
-        if let Some(FormerCopy { node, .. }) =
-            volume.former_copies().into_iter().find(|copy| is_outdated(copy) && !has_named)
-        {
+        // An export avoids the folders of former copies, so one that the snapshot does not list is newer than those.
+        let is_unlisted = |(_, site): &(&String, Site)| !former.iter().any(|copy| lies_at(copy, site));
+        if is_mount && found.iter().any(is_unlisted) {
+            found.retain(is_unlisted);
+        }
+        let is_outdated =
+            |copy: &FormerCopy| copy.expires != Some(copy.since) && found.iter().any(|(_, site)| lies_at(copy, site));
+        if let Some(FormerCopy { node, .. }) = former.into_iter().find(|copy| is_outdated(copy) && !has_named) {
             return Err(Failure::Refused(Refusal::OutdatedCopy { claim: claim.clone(), node }));
         }
         let (node, site) = match &found[..] {

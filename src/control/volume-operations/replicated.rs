@@ -25,6 +25,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 pub const NOT_EXPORTED: &str = "NotExported";
 /// The value of [`conversion::DEFERRED`] with which the leader gives up an import: it is then tried only while it stops no pod.
 pub const IMPORT_FAILED: &str = "failed";
+/// Follows the name of a node in the detail of an undecided volume.
+pub(crate) const NO_COPY: &str = "has lost its copy";
 
 /// What an operation does about an export that has not ended.
 #[derive(Debug, PartialEq)]

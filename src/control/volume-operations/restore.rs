@@ -194,7 +194,9 @@ impl Run {
             let (claim, node) = (&volume.claim, &target.site.node);
             cluster.event(claim, EventType::Normal, "Restored", format!("The volume on node {node} has {what}"));
             let undo = match volume.filled_record() {
-                Some(_) => "; its copies did not serve, so they are only kept like deleted volumes".to_owned(),
+                Some(_) => {
+                    "; it did not serve, so any copies that are left are only kept like deleted volumes".to_owned()
+                }
                 None => format!(
                     "; the replaced data stays until `coracle volume release {claim}`, and `--undo` brings it back"
                 ),

@@ -125,7 +125,8 @@ impl<'a> Subject<'_, 'a> {
             _ => false,
         };
         // A replicated volume frees its pods from a dead node, so one that fails to do that is the cause.
-        let of_volume = replicated::of_pod(self);
+        let is_waiting = !pod.metadata.is_deleted() && pod.ready_since().is_none();
+        let of_volume = replicated::of_pod(self).filter(|it| is_waiting || it.finding.is_problem());
         if let Some(fault) = of_node.filter(is_down)
             && of_volume.as_ref().is_none_or(|it| !it.finding.is_problem())
         {
@@ -242,7 +243,8 @@ impl<'a> Subject<'_, 'a> {
         }
         let is_transient = |event: &Event| {
             // A sidecar's probe fails while it starts, and a volume moves or a cache fills within a minute.
-            let is_slow = &*event.reason == "FailedAttachVolume" || event.message.contains("failed to sync");
+            let is_slow = &*event.reason == "FailedAttachVolume"
+                || ["failed to sync", "is not mounted on this node"].iter().any(|text| event.message.contains(text));
             (&*event.reason == "Unhealthy" && waited <= STUCK) || (is_slow && waited <= OVERDUE)
         };
         match cluster.warning(&pod.metadata).filter(|event| &*event.reason != "FailedScheduling") {

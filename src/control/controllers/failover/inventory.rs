@@ -10,7 +10,7 @@ use coracle_apimachinery::client::{Informer, Key, Object, Resource};
 use coracle_apimachinery::volume::{claim_names, unique_name};
 use coracle_scheduler::rehearsal::{self, Rehearsal};
 use coracle_volume_types::conversion;
-use coracle_volume_types::replicated::{RECORD, Standing};
+use coracle_volume_types::replicated::{Health, RECORD, STATUS, Standing, Status};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec, Pod};
 
 use super::summary::Summary;
@@ -112,8 +112,14 @@ pub(super) fn standby_node(volume: &Object) -> Option<String> {
     if !volume.mentions(RECORD) {
         return None;
     }
-    let record = conversion::record(&volume.decode::<PersistentVolume>().ok()?.metadata.annotations?)?;
-    (record.standing == Standing::Both).then_some(record.secondary?.node)
+    let annotations = volume.decode::<PersistentVolume>().ok()?.metadata.annotations?;
+    let record = conversion::record(&annotations)?;
+    (record.standing == Standing::Both && !is_undecided(&annotations)).then_some(record.secondary?.node)
+}
+
+/// After a power cut of both nodes the record still calls both copies current, although neither may start alone.
+pub(super) fn is_undecided(annotations: &conversion::Annotations) -> bool {
+    conversion::decode(annotations, STATUS).is_some_and(|status: Status| status.health == Health::Undecided)
 }
 
 /// Reports an object that cannot be decoded. As in the scheduler, such a node takes no pod, and such a claim keeps its pod.

@@ -15,7 +15,7 @@ use coracle_volume_types::replicated::{RECORD, Record, Standing};
 use k8s_openapi::api::core::v1::{Node, NodeStatus, PersistentVolume};
 use serde::{Deserialize, Serialize};
 
-use super::inventory::{Inventory, rehearse, standby_node};
+use super::inventory::{Inventory, is_undecided, rehearse, standby_node};
 use super::machines::Machines;
 use super::mobility::{self, Mobility};
 use super::summary;
@@ -96,8 +96,8 @@ pub struct Forecast {
     hosts: BTreeMap<String, Host>,
     /// The ready pods of each.
     workloads: BTreeMap<Workload, usize>,
-    /// The replicated volumes, by the namespace and name of their claims.
-    records: BTreeMap<[String; 2], Record>,
+    /// The replicated volumes by the namespace and name of their claims, and whether each is undecided.
+    records: BTreeMap<[String; 2], (Record, bool)>,
 }
 
 #[derive(Default)]
@@ -129,28 +129,36 @@ fn with_attached_volumes_only(node: Node) -> Box<Node> {
 }
 
 /// The claim and the record of a volume whose data is in replicated copies.
-fn claimed_record(object: &Object) -> Option<([String; 2], Record)> {
+fn claimed_record(object: &Object) -> Option<([String; 2], (Record, bool))> {
     if !object.mentions(RECORD) {
         return None;
     }
     let volume = object.decode::<PersistentVolume>().ok()?;
-    let record = conversion::record(&volume.metadata.annotations?).filter(|record| record.seed.is_none())?;
+    let annotations = volume.metadata.annotations?;
+    let record = conversion::record(&annotations).filter(|record| record.seed.is_none())?;
     let claim = volume.spec?.claim_ref?;
-    Some(([claim.namespace?, claim.name?], record))
+    Some(([claim.namespace?, claim.name?], (record, is_undecided(&annotations))))
 }
 
 /// `None` if the volume has no copy on the lost node.
-fn affected_volume(claim: &[String; 2], record: &Record, lost: &str, loses_majority: bool) -> Option<AffectedVolume> {
+fn affected_volume(
+    claim: &[String; 2],
+    (record, is_undecided): &(Record, bool),
+    lost: &str,
+    loses_majority: bool,
+) -> Option<AffectedVolume> {
     let primary = record.primary.node.as_str();
     let secondary = record.secondary.as_ref().map(|replica| replica.node.as_str());
-    let (serves_on, reason) = if primary == lost {
-        match secondary.filter(|_| record.standing == Standing::Both) {
-            None => (None, "stops: its only current copy is on this node".to_owned()),
-            Some(node) if loses_majority => (None, format!("stops: it cannot fail over to {node} without a majority")),
-            Some(node) => (Some(node), format!("fails over to {node}, and continues with one copy")),
-        }
-    } else if secondary != Some(lost) {
+    let (serves_on, reason) = if primary != lost && secondary != Some(lost) {
         return None;
+    } else if *is_undecided {
+        (None, "does not serve already; `coracle status` names the decision".to_owned())
+    } else if primary == lost {
+        match secondary.filter(|_| record.standing == Standing::Both) {
+            None => (None, "stops: no other copy is known to be current".to_owned()),
+            Some(node) if loses_majority => (None, format!("stops: it cannot fail over to {node} without a majority")),
+            Some(node) => (Some(node), format!("fails over to {node} if its pods fit there, with one copy")),
+        }
     } else if loses_majority && record.standing != Standing::Alone {
         (None, format!("stops: it cannot continue alone on {primary} without a majority"))
     } else {

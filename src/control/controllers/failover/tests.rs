@@ -120,7 +120,7 @@ fn an_outage_names_what_happens_to_each_replicated_volume() {
     for (primary, secondary, standing, loses_majority, expected) in [
         ("n0", "n1", "both", false, Some((Some("n1"), "fails over to n1"))),
         ("n0", "n1", "both", true, Some((None, "without a majority"))),
-        ("n0", "n1", "joining", false, Some((None, "only current copy"))),
+        ("n0", "n1", "joining", false, Some((None, "no other copy"))),
         ("n1", "n0", "both", false, Some((Some("n1"), "one copy on n1"))),
         ("n1", "n0", "both", true, Some((None, "without a majority"))),
         ("n1", "n0", "alone", true, Some((Some("n1"), "one copy on n1"))),
@@ -139,6 +139,18 @@ fn an_outage_names_what_happens_to_each_replicated_volume() {
             assert!(volumes[0].reason.contains(reason), "{volumes:?}");
         }
     }
+}
+
+#[test]
+fn an_undecided_volume_does_not_fail_over() {
+    let mut inventory = nodes(&["10.0.0.1", "10.0.0.2"]);
+    let record = json!({"serial": 1, "incarnation": 1, "standing": "both", "bytes": 1,
+        "primary": {"node": "n0", "id": "a"}, "secondary": {"node": "n1", "id": "b"}});
+    let status = json!({"health": "undecided", "since": "", "detail": ""}).to_string();
+    let metadata = json!({"annotations": {RECORD: record.to_string(), "coracle.io/replication-status": status}});
+    let spec = json!({"claimRef": {"namespace": "n", "name": "data"}});
+    add(&mut inventory, &PERSISTENT_VOLUMES, "v", json!({"metadata": metadata, "spec": spec}));
+    assert_eq!(outage_of_n0(&inventory, false).volumes[0].serves_on, None);
 }
 
 #[test]

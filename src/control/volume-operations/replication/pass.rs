@@ -24,7 +24,7 @@ use super::users::Belonging;
 use super::worker::{Current, IDLE_INTERVAL, PASS_INTERVAL, WAIT_INTERVAL, Worker, set};
 use crate::cluster::{Cluster, Outcome};
 use crate::former::{encode, leftover};
-use crate::replicated::replicas;
+use crate::replicated::{NO_COPY, replicas};
 use crate::volume::former_copies;
 
 /// How long a pass waits for its orders. While the copies are filled no pod depends on the next pass, so it waits for their end.
@@ -217,6 +217,9 @@ impl Worker {
         // An export needs no second copy.
         if !(inquiry.is_exporting && is_converting) {
             causes.extend(reports.failures());
+            let is_missing =
+                |it: &&Replica| plan.health == Health::Undecided && reports.state(it) == Some(&State::Missing);
+            causes.extend(replicas(old).filter(is_missing).map(|it| format!("node {} {NO_COPY}", it.node)));
             causes.extend(inquiry.failover_obstacle.iter().map(|why| format!("it cannot fail over: {why}")));
             causes.extend(self.search.obstacle.clone().filter(|_| inquiry.needs_secondary));
         }
@@ -228,7 +231,7 @@ impl Worker {
     /// The plan has been written.
     async fn carry_out(&mut self, current: &Current, old: &Record, plan: &Plan, reports: &Reports) -> Outcome {
         let new = &plan.record;
-        if let Some((kind, reason, message)) = change(old, new) {
+        if let Some((kind, reason, message)) = change(old, new, self.cluster.is_shutting_down(&old.primary.node)) {
             current.event(&self.cluster, kind, reason, message);
         }
         if (&new.primary, &new.secondary) != (&old.primary, &old.secondary) {
@@ -252,7 +255,7 @@ fn is_serving(health: Health) -> bool {
 }
 
 /// The event for a change of the record.
-fn change(old: &Record, new: &Record) -> Option<(EventType, &'static str, String)> {
+fn change(old: &Record, new: &Record, is_planned: bool) -> Option<(EventType, &'static str, String)> {
     let (from, to) = (&old.primary.node, &new.primary.node);
     let second = new.secondary.as_ref().map(|it| it.node.as_str());
     let (normal, warning) = (EventType::Normal, EventType::Warning);
@@ -265,7 +268,7 @@ fn change(old: &Record, new: &Record) -> Option<(EventType, &'static str, String
         (_, _, None) if old.secondary.is_some() => {
             (warning, "Promoted", format!("The volume continues with the chosen copy on node {to}"))
         }
-        (Standing::Both, Standing::Both, _) if from != to => {
+        (Standing::Both, standing, _) if from != to && (standing == Standing::Both || is_planned) => {
             (normal, "HandedOver", format!("The volume was handed over from node {from} to node {to}"))
         }
         _ if from != to => (warning, "FailedOver", format!("The volume has failed over from node {from} to node {to}")),
@@ -305,7 +308,8 @@ mod tests {
             ((Joining, "ab"), (Both, "ab"), Some("CopyCurrent")),
             ((Joining, "ab"), (Alone, "b"), Some("Promoted")),
         ] {
-            assert_eq!(change(&record(old), &record(new)).map(|event| event.1), expected, "{old:?} to {new:?}");
+            assert_eq!(change(&record(old), &record(new), false).map(|event| event.1), expected, "{old:?} to {new:?}");
         }
+        assert_eq!(change(&record((Both, "ab")), &record((Alone, "ba")), true).unwrap().1, "HandedOver");
     }
 }
