@@ -183,7 +183,7 @@ mod tests {
     fn only_a_copy_that_exists_and_responds_is_offered() {
         let command = |detail: &str| report(Health::Undecided, detail, 60, &["n1", "n2"]).0.remove(0).command.unwrap();
         for detail in ["node n1 has lost its copy", "node n1 does not respond"] {
-            assert_eq!(command(detail), "coracle volume promote shop/data --node n2");
+            assert_eq!(&*command(detail), "coracle volume promote shop/data --node n2");
         }
         assert!(command("node n1 has lost its copy; node n2 has lost its copy").starts_with("coracle volume restore"));
     }
