@@ -3,7 +3,7 @@
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import permutations
 
@@ -187,14 +187,16 @@ def play(round: Round, name: str, is_healthy: bool, must_last: bool) -> None:
                 print(f"  {workload.claim} is undecided")
         time.sleep(seconds)
     for workload in round.await_service(accepts_decision=name not in SURVIVABLE or not is_healthy):
-        # All machines are back, so the leader gets the time to decide by itself.
-        try:
+        # Once all machines are back, the leader gets the time to decide by itself.
+        for guest in round.cluster.nodes:
+            round.cluster.await_ready(guest)
+        with suppress(TimeoutError):
             workload.await_service(30)
-        except TimeoutError:
+        if eventually("the API serves", workload.claim.health, interval=1) == "undecided":
             node = round.current[workload]
             print(f"  {workload.claim} is still undecided; promoting {node.name}")
             round.cluster.coracle(f"volume promote {workload.claim} --node {node.name} --yes")
-            workload.await_service()
+        workload.await_service()
     round.note_primaries(round.workloads)
     for workload in round.workloads:
         workload.verify()
