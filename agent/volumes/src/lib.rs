@@ -197,6 +197,9 @@ pub enum VolumeError {
         /// Its `signerName`.
         signer: String,
     },
+    /// A replicated volume does not serve here at present.
+    #[error("the replicated volume {0:?} is not mounted on this node")]
+    NotMounted(std::path::PathBuf),
     /// An expansion exceeds what the volume holds and its disk has free.
     #[error(
         "the volume can grow to {} MiB on its disk, not to {} MiB", possible >> 20, requested.div_ceil(1 << 20)

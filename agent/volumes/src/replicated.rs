@@ -52,7 +52,7 @@ pub fn require_mounted(path: &Path) -> Result<(), VolumeError> {
     if device(path).is_some_and(|own| Some(own) != device(Path::new(MOUNTS))) {
         return Ok(());
     }
-    Err(VolumeError::Invalid(format!("the replicated volume {path:?} is not mounted on this node")))
+    Err(VolumeError::NotMounted(path.to_owned()))
 }
 
 /// The uids of the pods that have anything at or below `mount`, also those that only read it for a backup.

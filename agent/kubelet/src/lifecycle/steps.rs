@@ -10,7 +10,7 @@ use coracle_common::pod::containers::ContainerKind;
 use coracle_common::pod::limits::{self, Budget, Exceeded};
 use coracle_host::events::EventType;
 use coracle_runtime::{ContainerConfig, RuntimeError};
-use coracle_volumes::{PodVolumes, dra};
+use coracle_volumes::{PodVolumes, VolumeError, dra};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -67,7 +67,7 @@ pub enum Progress {
     Failed(String, WaitReason, Duration),
     /// Why each container of a pod that lacks its [turn](super::turn) cannot start. It replaces all earlier reasons.
     Held(WaitReasons),
-    /// The sandbox waits for a plug-in of the node, which may arrive at any time.
+    /// The sandbox waits for a plug-in of the node or for a replicated volume, which may arrive at any time.
     AwaitsPlugin,
     /// Why new limits could not be applied.
     ResizeFailed(String),
@@ -266,6 +266,9 @@ impl Run {
         }
         for (volume, error) in &failures {
             self.report_failed_mount(volume, error);
+        }
+        if failures.iter().any(|(_, error)| matches!(error, VolumeError::NotMounted(_))) {
+            let _ = self.progress.send(Progress::AwaitsPlugin);
         }
         if failures.is_empty() { Ok(()) } else { Err(NodeFailure) }
     }

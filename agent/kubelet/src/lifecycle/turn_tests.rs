@@ -241,3 +241,20 @@ async fn a_waiting_pod_starts_when_it_loses_its_mark() {
     node.api.put(&path("new"), pod);
     runs(&node, &["new", "old"]).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_starts_soon_after_a_long_wait_for_its_replicated_volume() {
+    // A retry with a long delay may come in time by chance.
+    for _ in 0..5 {
+        let node = with_claim("ReadWriteOnce");
+        let path = "/api/v1/persistentvolumes/pv";
+        let mounted = node.api.get(path).unwrap();
+        node.api.put(path, json!({"spec": {"hostPath": {"path": "/run/coracle-replicated/pvc-of-a-test/data"}}}));
+        create(&node, "db", |_| {});
+        tokio::time::sleep(Duration::from_secs(150)).await;
+        assert!(node.runtime.running_containers().is_empty());
+        node.api.put(path, mounted);
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        assert_eq!(node.runtime.running_containers(), ["db"]);
+    }
+}

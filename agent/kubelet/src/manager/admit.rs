@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use coracle_apimachinery::resource::{self, ResourceList};
+use coracle_apimachinery::turns;
 use coracle_apimachinery::volume::claim_names;
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
 use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::{Node, Pod};
+use tokio_util::sync::CancellationToken;
 
 use super::Manager;
 use crate::admission::{self, Situation};
@@ -16,15 +18,6 @@ use crate::worker::event::PodFailure;
 use crate::worker::{Admission, Handle, Wanted, set_aside};
 
 const PREEMPTED: &str = "Preempted in order to admit critical pod";
-
-/// Whether a pod that is gone from the API may still write to a claim of `pod`. After a restore or a forced deletion, its controller
-/// does not wait for it, and the lock files of a database do not work between pods.
-pub(super) fn holds_claim_of(other: &Handle, pod: &Pod) -> bool {
-    let other = other.wanted.borrow();
-    other.removed
-        && other.pod.metadata.namespace == pod.metadata.namespace
-        && claim_names(&other.pod).any(|name| claim_names(pod).any(|own| own == name))
-}
 
 impl Manager {
     /// Whether a pod has yet to be admitted. The durable copy knows of an admission that the API has not learned of.
@@ -46,6 +39,24 @@ impl Manager {
             && self
                 .allocated(pod)
                 .is_none_or(|copy| copy.metadata.deletion_timestamp.is_some() || status::is_finished(&copy))
+    }
+
+    /// The ends of the pods that are gone from the API, but may still write to a claim of `pod`. After a restore or a forced
+    /// deletion no controller waits for them, and the lock files of a database do not work between pods.
+    pub(super) fn lost_users(&self, pod: &Pod) -> Vec<CancellationToken> {
+        let end = |handle: &Handle| {
+            let other = handle.wanted.borrow();
+            if !other.removed || handle.stopped.is_cancelled() || other.pod.metadata.namespace != pod.metadata.namespace
+            {
+                return None;
+            }
+            let claim = claim_names(pod).find(|own| claim_names(&other.pod).any(|name| name == *own))?;
+            let name = containers::name(&other.pod);
+            let message = format!("the deleted pod {name} must stop first, because it has the claim {claim}");
+            self.context.recorder.pod(pod, EventType::Normal, turns::WAITING, message);
+            Some(handle.stopped.clone())
+        };
+        self.workers.values().filter_map(end).collect()
     }
 
     /// New pods wait during a list: only its end shows which pods hold room and which are gone.
@@ -99,11 +110,11 @@ impl Manager {
             victims.iter().for_each(|victim| self.preempt(victim));
             // A pod that is gone from the API has its ports until it has stopped.
             let in_the_way = self.workers.iter().filter(|(other, handle)| {
-                victims.contains(other)
-                    || holds_claim_of(handle, &pod)
-                    || admission::shares_port(&pod, &handle.wanted.borrow().pod)
+                victims.contains(other) || admission::shares_port(&pod, &handle.wanted.borrow().pod)
             });
-            Admission::After(in_the_way.map(|(_, handle)| handle.stopped.clone()).collect())
+            Admission::After(
+                in_the_way.map(|(_, handle)| handle.stopped.clone()).chain(self.lost_users(&pod)).collect(),
+            )
         });
         self.spawn(uid, wanted, admission);
     }

@@ -34,7 +34,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::Instrument as _;
 
-use self::admit::holds_claim_of;
 use super::admission;
 use super::admission::queue::Queue;
 use super::context::Context;
@@ -456,8 +455,8 @@ impl Manager {
     fn start(&mut self, uid: String, wanted: Wanted) {
         let refusal = admission::unsupported(&wanted.pod, &self.context.config.allowed_unsafe_sysctls);
         let refusal = refusal.filter(|_| !wanted.removed && !crate::status::is_finished(&wanted.pod));
-        let in_the_way = self.workers.values().filter(|handle| !wanted.removed && holds_claim_of(handle, &wanted.pod));
-        let after = Admission::After(in_the_way.map(|handle| handle.stopped.clone()).collect());
+        let waits = refusal.is_none() && !wanted.is_ending();
+        let after = Admission::After(if waits { self.lost_users(&wanted.pod) } else { Vec::new() });
         self.spawn(uid, wanted, refusal.map_or(after, Admission::Refused));
     }
 

@@ -46,7 +46,6 @@ use std::sync::Arc;
 use coracle_apimachinery::client::{ApiError, Backoff};
 use coracle_apimachinery::clock;
 use coracle_common::pod::containers;
-use coracle_host::events::EventType;
 use coracle_runtime::{ContainerFilter, PodSandboxFilter};
 use coracle_tasks::Task;
 use coracle_volumes::pod_copy;
@@ -399,10 +398,6 @@ impl Worker {
                 return Some(PodFailure { reason: reason.clone(), message, grace: None, is_disruption: false });
             }
         };
-        if !others.iter().all(CancellationToken::is_cancelled) {
-            let message = "Waiting for the end of a pod that still has its ports, claims or resources";
-            self.context.recorder.pod(&self.wanted.borrow().pod, EventType::Normal, "WaitingForPod", message);
-        }
         tokio::select! {
             _ = futures::future::join_all(others.iter().map(CancellationToken::cancelled)) => {}
             _ = async { self.wanted.wait_for(Wanted::is_ending).await.is_ok() } => {}
