@@ -7,6 +7,7 @@ use coracle_volume_types::replicated::{Health, Record, Status};
 use jiff::Timestamp;
 
 use crate::problems::{Snapshot, about};
+use crate::record::{Operation, Order};
 use crate::replicated::{NO_COPY, replicas};
 use crate::volume::Volume;
 
@@ -87,6 +88,11 @@ impl Snapshot<'_> {
         };
         let restore = format!("coracle volume restore {claim}{source} --node {}", self.other_node());
         let finding = |remedy: String| Finding::coded(Code::VolumeUndecided, what, remedy);
+        let is_recovering = |it: &Operation| {
+            matches!(it.order, Order::Recover { is_new_machine: true, .. })
+                && !it.is_finished()
+                && it.status.pending.as_ref().is_none_or(|all| all.contains(claim))
+        };
         match (&ready[..], &lost[..]) {
             ([node], [other]) => finding(format!(
                 "bring back node {other}, which loses nothing; if it is lost, continue with the copy on node {node}, and give \
@@ -98,6 +104,9 @@ impl Snapshot<'_> {
                 promote(first),
                 promote(second)
             )),
+            ([], []) if self.records.operations.iter().any(is_recovering) => {
+                finding("wait for the recovery, which restores any backup".to_owned())
+            }
             ([], []) => finding(format!("no copy is left, so {loss}")).with_command(restore),
             ([node], []) if record.secondary.is_some() => finding(format!(
                 "continue with the copy on node {node}, and give up any writes that it lacks; if that copy is unusable, {loss}: \
